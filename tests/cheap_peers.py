@@ -27,8 +27,9 @@ def cheap_peers():
 
     def start_paced(trainer):
         averager = trainer._averager
-        if averager.total_tokens() >= ENDLESS_TOKENS:
-            averager.claim_step = paced(averager.claim_step)
+        takes_whole_steps = trainer.is_whole_model or averager.context.run.averaging.pace.needs_fresh_gradients
+        if takes_whole_steps and averager.total_tokens() >= ENDLESS_TOKENS:
+            averager.gate.may_read = paced(averager.gate.may_read)
         start(trainer)
 
     with (
@@ -38,17 +39,17 @@ def cheap_peers():
         yield
 
 
-def paced(claim_step):
+def paced(may_read):
     last_step_at = -math.inf
 
-    def claim_paced_step():
+    def may_read_at_pace():
         nonlocal last_step_at
-        if time.monotonic() < last_step_at + STEP_S or not claim_step():
+        if time.monotonic() < last_step_at + STEP_S or not may_read():
             return False
         last_step_at = time.monotonic()
         return True
 
-    return claim_paced_step
+    return may_read_at_pace
 
 
 def cheap_peer(arguments):

@@ -33,7 +33,7 @@ ROOMS = {
     "network": ["wire", "access", "transport", "nat", "discovery"],
 }
 # A method reads the records in state/, whose rules in turn ask the method.
-SHARED_ROOMS = {"methods": "state", "context": "commits", "network": "commits"}
+SHARED_ROOMS = {"methods": "state", "gate": "state", "context": "commits", "network": "commits"}
 ONLY_IN = {
     "hivemind": {"network"},
     "libp2p": {"network"},

@@ -33,6 +33,7 @@ from swarm.plan.needs import costs_of
 from swarm.shared_data.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.train.held_model import HeldModel, load_states
 from swarm.train.optim.step_size import OwnStep
+from swarm.train.schedule import TrainingSchedule
 from swarm.train.step.training_step import TrainingStep
 from swarm.train.updates import Updates
 
@@ -89,7 +90,7 @@ class Trainer(peer.Peer):
         self.reports: ReadingReports = {}
         self._stream = swarm.open_stream(self)
         self._inner = swarm.make_inner(held)
-        self._updates = Updates(swarm.run, self._inner.fragments, self.averager)
+        self._updates = Updates(swarm.run, self._inner.fragments, self.averager, TrainingSchedule(self.averager))
         self._size = OwnStep(swarm.run, held.model.config.get_text_config().hidden_size)
         self._stepping = asyncio.Lock()
         self._swarm = swarm
@@ -114,11 +115,10 @@ class Trainer(peer.Peer):
         averager.start()
         await asyncio.sleep(-self._swarm.now_s)  # the first peers begin together
         while self._swarm.progress < self._plan.leaves_at:
-            must_wait = averager.is_complete() or averager.awaits_round() or not averager.may_train()
-            self.training = not must_wait and averager.claim_step()
+            self.training = averager.gate.may_read() and not averager.is_complete()
             await (self._inner_step() if self.training else asyncio.sleep(POLL_S))
         self.training = False
-        averager.leaving = True
+        averager.begin_leaving()
         await averager.announce()
         await averager.wait_until_committed(deadline_s=STALL_S)
         self.kill()

@@ -87,7 +87,7 @@ class Friend(Peer):
     async def leave(self, paused_until: float) -> None:
         self.balance.announce_pause(paused_until)
         self.training = False
-        self.averager.leaving = True
+        self.averager.begin_leaving()
         await asyncio.gather(*map(self.exchange_status, self.alive()))
         await self.averager.wait_until_committed(deadline_s=LAST_ROUND_S)
         self.save()
@@ -106,7 +106,8 @@ class Friend(Peer):
         await super()._train_forever()
 
     def _step(self, rng: random.Random) -> None:
-        if not self.computer.is_later_stage and self.averager.claim_step():
+        if not self.computer.is_later_stage:
+            self._pacer.choose_text()
             self.topic_steps[self.topic if self._pacer.reads_own() else SHARED_TEXT] += 1
             self._train(0)
             self._pacer.count(STEP_TOKENS)

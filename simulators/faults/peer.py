@@ -18,9 +18,11 @@ from simulators.faults.files import LimitedSpool, SimulatedSpares, SimulatedStat
 from simulators.faults.loop import StepLoop
 from simulators.faults.network import Link, Network
 from swarm.averaging.averager import Averager
+from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.company import CompanyRecord
 from swarm.averaging.context import RoundContext
+from swarm.averaging.gate import STALLS, Reason
 from swarm.averaging.spares.last_holders import Holder
 from swarm.averaging.state.contribution import UnfinishedWork
 from swarm.averaging.state.control import Amendment
@@ -31,6 +33,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.events import Event
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import Retention
+from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
 from swarm.network.wire.keys import Keypair
@@ -45,6 +48,8 @@ AMENDMENT_S = 1.0
 GOSSIP = 2
 ROUTINE = {"tick_forever", "_beat_forever", "_save_forever", "_keep_amendments_forever", "_live", "poll_forever"}
 """The tasks of an idle peer"""
+HEEDED_REASONS = [reason for reason in Reason if reason is not Reason.NO_SEAT]
+"""The status of this peer has no duty, so the others count on it even if it has no seat."""
 STEP = 0.01
 """an inner step changes each weight by about this much"""
 
@@ -84,6 +89,21 @@ class Disk:
     def keep_left_history(self, states: Sequence[GlobalState], tokens: int) -> Path:
         self.left.append({state.digest for state in states})
         return RunStore.left_histories / f"{len(self.left):06d}"
+
+
+class SavedColleagues(Colleagues):
+    """Is written to a simulated disk as soon as it grows."""
+
+    def __init__(self, disk: Disk) -> None:
+        super().__init__()
+        self._disk = disk
+        self.add(disk.colleagues)
+
+    def add(self, peers: Iterable[str]) -> None:
+        super().add(peers)
+        if self.has_grown.is_set():
+            self.has_grown.clear()
+            self._disk.colleagues = list(self)
 
 
 @dataclass(frozen=True)
@@ -171,18 +191,22 @@ class Peer(Endpoint):
             for index, layout in layouts.items()
             for name, values in layout.views(self._weights[index])
         }
+        self._trusted = sorted(self.disk.trusted)
+        self.precautions = DailyAllowance(PRECAUTION_BYTES, clock=around.loop.time)
         context = RoundContext(
             around.run,
             self.key,
             self,
             self,
             self.at_boundary,
-            self.events.append,
+            self.emit,
             retention=keep,
             spool=self.disk.spool,
             saved=SimulatedStates(self.disk.spool, self.disk.files, self.disk.in_checkpoints),
             nonce=lambda: f"{around.rng.getrandbits(64):016x}",
-            trusted=sorted(self.disk.trusted),
+            trusted=self._trusted,
+            colleagues=SavedColleagues(self.disk),
+            precautions=self.precautions,
             chance=random.Random(self.id),
         )
         self.averager = Averager(
@@ -194,8 +218,6 @@ class Peer(Endpoint):
             keep_left_history=self.disk.keep_left_history,
             **options,
         )
-        context.colleagues.add(self.disk.colleagues)
-        context.colleagues.on_new = lambda: setattr(self.disk, "colleagues", list(context.colleagues))
         if self.disk.paused is not None:
             self._resume(*self.disk.paused)
             self.disk.paused = None
@@ -206,6 +228,14 @@ class Peer(Endpoint):
         self.has_estimated_drift = before.has_estimated_drift or any(w.open_contributions for w in unfinished.values())
         for index, ledger in self.averager.ledgers().items():
             ledger.resume(unfinished[index])
+
+    def emit(self, event: Event) -> None:
+        self.events.append(event)
+
+    def trust(self, peers: Iterable[str]) -> None:
+        """Trust these peers too, as after a start with their join command."""
+        self.disk.trusted = self.disk.trusted.union(peers)
+        self._trusted[:] = sorted(self.disk.trusted)
 
     # -- a peer's life ----------------------------------------------------------------------------------------------
 
@@ -238,7 +268,7 @@ class Peer(Endpoint):
         rng = random.Random(f"{self.id}/{self.process.name}")
         while True:
             await asyncio.sleep(self._every_s * rng.uniform(0.5, 1.5))
-            if self.averager.awaits_round() or self.averager.awaited_state():
+            if self.averager.gate.is_held_for(*HEEDED_REASONS):
                 continue
             if self.training and not self.averager.changes().is_stopped and not self.averager.is_complete():
                 self._step(rng)
@@ -321,9 +351,9 @@ class Peer(Endpoint):
 
     def is_busy(self) -> bool:
         """Whether it is alive, and in a round or a download of any fragment."""
-        scheduler, follower = self.averager._scheduler, self.averager._follower
+        follower = self.averager._follower
         return not self.process.dead and any(
-            scheduler.is_in_round(fragment) or follower.is_busy(fragment)
+            fragment.rounds.is_in_round() or follower.is_busy(fragment)
             for fragment in self.averager._fragments.values()
         )
 
@@ -354,7 +384,7 @@ class Peer(Endpoint):
             pending=self.averager.pending(),
             leaving=self.averager.leaving,
             dropping=self.averager.dropping(),
-            stalled=self.averager.is_stalled,
+            stalled=self.averager.gate.is_held_for(*STALLS),
             upload_rate=self.averager.context.upload_meter.bytes_per_s,
             abstains=self.averager.abstains(),
             caught=self.averager.context.reputation.caught(),

@@ -24,6 +24,7 @@ from simulators.faults.peer import Peer
 from simulators.faults.scenario import Outcome, Scenario
 from simulators.faults.schedule import Crash, Fault, Hang, Join, Resume, Schedule, Stop
 from swarm.averaging.company import THE_OWNER, LastActivePeers
+from swarm.averaging.gate import Reason
 from swarm.host.hardware.retention import Retention
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery.peer_directory import PeerDirectory
@@ -120,8 +121,8 @@ class ReturningPeer(Peer):
             disk.paused = None  # so that the tokens of this process are counted apart
         specs = [FragmentSpec(index, (index, index + 1), ()) for index in range(self.around.run.fragments)]
         super()._build(keep, spare_store=disk.spares, specs=specs, blocks_at=lambda: "h")
-        self.averager.last_holders.known = dict(disk.holders)
-        self.watch = HangWatch(self.averager, self.events.append)
+        self.averager.last_holders.resume(disk.holders)
+        self.watch = HangWatch(self.averager.gate, self.events.append)
 
     def _begin_serving(self) -> None:
         self.company = LastActivePeers(self.averager, self.disk.company, lambda peer_id: False)
@@ -170,18 +171,22 @@ class ReturningPeer(Peer):
         spans = [status.serving for status in [self.status(), *others] if not status.leaving]
         served = {index for span in spans if span is not None for index in range(*span)}
         is_whole = len(served) == self.around.run.fragments
-        return is_whole and self.training and self.averager.may_train() and not self.averager.awaits_round()
+        return is_whole and self.training and self.averager.gate.may_read()
+
+    @property
+    def is_stuck(self) -> bool:
+        return self.averager.gate.is_held_for(Reason.HUNG_PASS)
 
     def status(self) -> Status:
         averager = self.averager
-        serves = averager.is_serving and averager.may_train()
+        serves = averager.is_serving and averager.gate.may_serve()
         status = super().status()
         is_idle = self.around.loop.time() - self.stepped_at > max(SPEED_WINDOW_S, 5 * self._every_s)
         return status.model_copy(update={
             "tokens_per_s": 0.0 if is_idle else status.tokens_per_s,
             "company": self.company.peers if self.company is not None else {},
-            "is_returning": bool(averager.context.awaited_company),
-            "is_stuck": averager.is_stuck,
+            "is_returning": averager.context.is_returning,
+            "is_stuck": self.is_stuck,
             "serving": [self.holds[0], self.holds[-1] + 1] if serves else None,
         })  # fmt: skip
 
@@ -199,7 +204,7 @@ class ReturningPeer(Peer):
         """A pass that hangs is not waited for."""
         if self.company is not None:
             self.training = False
-            self.averager.leaving = True
+            self.averager.begin_leaving()
             await leave.hand_over(self.averager, cast(PeerDirectory, self))
             self.save_for_pause()
             self._poll_company(self.company)
@@ -255,7 +260,7 @@ class ReturnScenario(Scenario):
         for peer in self.running():
             if peer.averager.rebuilt:
                 raise Broken(f"{peer.process.name} has reset a trained fragment")
-            if peer.averager.is_stuck and peer._every_s == SLOW_PASS_S:
+            if peer.is_stuck and peer._every_s == SLOW_PASS_S:
                 raise Broken(f"{peer.process.name} takes a slow pass for a hung one")
             if peer.watch.error is not None:
                 self._exit_hung(peer)
@@ -292,11 +297,11 @@ class ReturnScenario(Scenario):
                 causes = [
                     f"p{number}"
                     for number, other in self.peers.items()
-                    if other.process.dead or other.averager.is_stuck or not other.averager.is_serving
+                    if other.process.dead or cast(ReturningPeer, other).is_stuck or not other.averager.is_serving
                 ]
                 if "p0" in causes:
                     causes.append(THE_OWNER)
-                if not peer.averager.is_stuck and not any(name in peer.waits_for() for name in causes):
+                if not peer.is_stuck and not any(name in peer.waits_for() for name in causes):
                     raise Broken(f"training stands still, and {peer.process.name} says {peer.waits_for()!r}")
                 self.outcome.counts["seconds of waiting for a named person"] += 1
 

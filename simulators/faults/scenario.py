@@ -434,7 +434,7 @@ class Scenario:
             if others and not peer.disk.known & set(others):
                 peer.disk.known.add(others[0])
             if self.schedule.late and peer.disk.trusted == {peer.id} and peer.id not in self.checker.accompanied:
-                peer.disk.trusted = peer.averager.context.trusted = peer.disk.trusted.union(others[:1])
+                peer.trust(others[:1])
 
     def reachable(self, peer: Peer) -> list[str]:
         return [other.id for other in self.alive() if other is not peer and self.network.can_talk(peer.id, other.id)]
@@ -447,7 +447,7 @@ class Scenario:
         self.checker.say(None, "nobody trains any more")
         for peer in [*self.alive(), *self.insiders]:
             peer.training = False
-            peer.averager.leaving = True
+            peer.averager.begin_leaving()
 
         def is_settled() -> bool:
             if any(any(peer.averager.pending()) or not self.is_amended(peer) for peer in self.alive()):

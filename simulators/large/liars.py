@@ -42,7 +42,7 @@ def return_huge_results(peer: SeatPeer, liars: Container[str]) -> None:
         data = compress.compress_values(huge, layout.fine_in(part.start, part.end), proposal.bits)
 
         def put_instead(honest: bytes) -> str:
-            del results.put
+            results.put = put  # type: ignore[method-assign]
             return put(data)
 
         results.put = put_instead  # type: ignore[method-assign, assignment]

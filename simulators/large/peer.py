@@ -64,7 +64,7 @@ class SeatPeer(Peer):
         super().__init__(
             around, key, disk, name=name, holds=holds, keep=FULL_RETENTION, tokens=STEP_TOKENS, every_s=every_s
         )
-        self.averager.context.flops = 1 / every_s
+        self.averager.context.record_flops(1 / every_s)
 
     @property
     def duty(self) -> str:
@@ -80,13 +80,13 @@ class SeatPeer(Peer):
         self._spawn(self._beat_forever())
         while True:
             await asyncio.sleep(self._every_s * self.around.rng.uniform(0.5, 1.5))
-            if self.training and self.averager.may_train():
+            if self.training and self.averager.gate.may_serve():
                 for fragment in self.holds:
                     self._train(fragment)
 
     def status(self) -> Status:
         standby = self.averager.standby
-        speed = self._tokens / self._every_s if self.training and self.averager.may_train() else 0.0
+        speed = self._tokens / self._every_s if self.training and self.averager.gate.may_serve() else 0.0
         ledgers = [fragment.ledger for fragment in self.averager._fragments.values()]
         key = (
             [(ledger.state.digest, ledger.pending_tokens) for ledger in ledgers],

@@ -46,7 +46,7 @@ def _at_home(friend: Friend) -> Friend:
     state_bytes = SPEED_UP * friend.swarm.real.size.scale * sum(one.num_bytes for one in friend.around.starts)
     friend.limit_downlink(100)
     friend.save_every(WriteBudget.for_checkpoints(0, in_files=True).steady_interval_s(state_bytes) / SPEED_UP)
-    friend.averager.context.precautions.bytes_per_day /= SPEED_UP
+    friend.precautions.bytes_per_day /= SPEED_UP
     friend.disk.spool.free = min(friend.disk.spool.free, FREE_BYTES / SPEED_UP)
     return friend
 

@@ -89,14 +89,13 @@ class Friend(peer.Peer):
             every_s=self._steps_at_once * step_s,
             newcomer=bool(swarm.friends),
         )
-        self.averager.context.emit = self._record
 
     def _build(self, keep: Retention, **options: Any) -> None:
         super()._build(keep, **{"spare_store": self.disk.spares} | options)
-        self.averager.context.precautions.bytes_per_day /= self.swarm.real.size.scale
+        self.precautions.bytes_per_day /= self.swarm.real.size.scale
 
-    def _record(self, event: Event) -> None:
-        self.events.append(event)
+    def emit(self, event: Event) -> None:
+        super().emit(event)
         if isinstance(event, Round):
             self.rounds.append((self.swarm.now, event))
 
@@ -142,12 +141,12 @@ class Friend(peer.Peer):
 
     def _is_training(self) -> bool:
         averager = self.averager
-        may_train = self.training and averager.is_serving and averager.may_train()
-        return may_train and not averager.awaits_round() and not averager.is_complete()
+        return self.training and averager.is_serving and averager.gate.may_read() and not averager.is_complete()
 
     def status(self) -> Status:
         speed = self._is_training() * self._tokens / self._every_s * len(self.holds) / self.swarm.run.fragments
-        flops = self.averager.context.flops = self._tokens / self._every_s
+        flops = self._tokens / self._every_s
+        self.averager.context.record_flops(flops)
         seats = {"duty": self.averager.standby.duty, "tokens_per_s": speed, "flops": flops}
         return super().status().model_copy(update=seats)
 
@@ -182,7 +181,7 @@ class Friend(peer.Peer):
         """Press Ctrl+C. `kill` is a loss of power."""
         if self.averager.is_serving:
             self.training = False
-            self.averager.leaving = True
+            self.averager.begin_leaving()
             await self.process.begin(leave.hand_over(self.averager, cast(PeerDirectory, self)))
             self.save_for_pause()
             await self.process.begin(self.averager.stop())

@@ -1,8 +1,8 @@
 """The entry point of averaging, for all fragments that one peer holds.
 
-Each peer has one instance, which runs on the network's event loop. It is all that the training loop sees of averaging:
-it calls `trained()` after each inner step, and reads `pending()` and `tips()`. A peer may hold all fragments of the
-run or some of them, and `add()` and `remove()` change which ones while it runs.
+Each peer has one instance, which runs on the network's event loop. Training asks `gate` before each inner step, and
+calls `trained` after it. A peer may hold all fragments of the run or some of them, and `add` and `remove` change which
+ones while it runs.
 """
 
 import asyncio
@@ -24,8 +24,9 @@ from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions.common_versions import CommonVersions
 from swarm.averaging.follow import CommitFollower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
+from swarm.averaging.gate import UNFIT_WEIGHTS, Gate
 from swarm.averaging.handlers import RequestHandlers
-from swarm.averaging.lead import stalled_stages
+from swarm.averaging.held import HeldFragments
 from swarm.averaging.methods import method_of
 from swarm.averaging.run_view import RunView
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
@@ -34,11 +35,11 @@ from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
 from swarm.averaging.spares.last_holders import LastHolders, leave_copy
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
-from swarm.averaging.state import outer_step
-from swarm.averaging.state.control import RATE_CUT, Changes
+from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.status_waits import StatusWaits
 from swarm.host import operations
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -46,10 +47,6 @@ from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0
 """interval between two updates of the swarm's token count"""
-UNTRUSTED = (
-    "a known peer with the newest weights, since those that this one joined through are gone. To trust another peer,"
-    " start again with its join command"
-)
 
 
 class Averager(RunView):
@@ -68,96 +65,86 @@ class Averager(RunView):
         blocks_at: Callable[[], str] | None = None,
         open_start: OpenStart | None = None,
     ) -> None:
-        """Prepare the rounds of the held fragments. `layouts` has all fragments of the run and `states` those held, by
-        index; `parameters` are their working weights, by the names in the layouts. `commits`: what the method of that
-        name returned before a restart. `invalid_starts`: fragments whose state is not the run's, and must be downloaded
-        first. `spare_store` keeps copies of the other fragments. Lost fragments are rebuilt if `specs` and `blocks_at`
-        are given (`Rebuilder`)."""
+        """Prepare the rounds of the held fragments. Call `sync_all` next, and then `start`.
+
+        Args:
+            context: The run, this peer's identity and links, and what the rounds of all fragments share.
+            layouts: The layout of each fragment of the run, by its index.
+            states: The state of each held fragment, by its index.
+            parameters: The working weights of the held fragments, by the names in their layouts.
+            commits: What the method `commits` returned before a restart.
+            invalid_starts: The fragments whose state is not the run's, and must be downloaded first.
+            keep_left_history: Saves the states of a history that this peer leaves for another.
+            spare_store: Keeps copies of the fragments that this peer does not hold.
+            specs: The layers of each fragment of the run.
+            blocks_at: Names the model's list of blocks. Without it, lost fragments are not rebuilt.
+            open_start: Reads the initial state of a fragment, for a spare copy.
+        """
         self.context = context
-        self.leaving = False
-        self.is_serving = False
-        """True once this peer has the swarm's state and takes part in rounds"""
-        self.own_rate_cuts = 0
-        """Like `Changes.rate_cuts`, but decided by this peer while the owner was away"""
-        self.rate_factor = 1.0
-        """factor on this peer's learning rate while it recovers from a divergence"""
-        self.is_diverged = False
-        """whether training pauses because the loss has exploded (peer/health/recovery.py)"""
-        self.awaits_disk = False
-        """whether training pauses because checkpoints keep failing, and no other peer could keep the work"""
-        self.is_stuck = False
-        """whether a pass stands still (peer/health/hang_watch.py)"""
-        self.claim_step: Callable[[], bool] = lambda: True
-        """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
-        self._fragments: dict[int, FragmentAverager] = {}
+        held = HeldFragments(context)
+        self._fragments = held
         self._token_counter = SwarmTokenCounter(context.run.fragments)
         self._trained_tokens = 0
-        """committed and pending tokens of all holders of this peer's fragments, as reported at `_refreshed_at`"""
+        """All holders of this peer's fragments have reported this many committed and pending tokens."""
         self._refreshed_at = float("-inf")
-        self._phase_tokens = 0
-        self._stalled_stages: set[str] = set()
         self._tick_task: asyncio.Task[None] | None = None
-        sync = self.synchronizer = Synchronizer(
-            context, lambda: [fragment.applier for fragment in self._fragments.values()], keep_left_history
-        )
         self.rebuilt: list[int] = []
-        """fragments that were lost, and that this peer has recreated"""
+        """These fragments were lost, and this peer has recreated them."""
+        self.common_versions = CommonVersions()
+
+        # Catching up, and spare copies.
+        sync = Synchronizer(context, held, keep_left_history)
+        self.synchronizer = sync
         self._latecomers = Latecomers()
-        follower = self._follower = CommitFollower(context, sync, self._latecomers)
-        self.standby = Standby(
-            context,
-            lambda: [fragment.roster_watch for fragment in self._ready()],
-            total_tokens=self.total_tokens,
-            on_change=self._renew_spares,
-        )
-        self._scheduler = RoundScheduler(
-            context, self._fragments, follower, self.standby, is_leaving=lambda: self.leaving
-        )
+        self._follower = CommitFollower(context, sync, self._latecomers)
+        self.amendment_exchange = AmendmentExchange(context, sync, held)
         self.spares: SpareCopies | None = None
         self._spare_keeper: SpareKeeper | None = None
         if spare_store is not None:
-            self._spare_keeper = SpareKeeper(
-                context, spare_store, layouts, sync, lambda: list(self._fragments), open_start
-            )
+            self._spare_keeper = SpareKeeper(context, spare_store, layouts, sync, held, open_start)
             self.spares = self._spare_keeper.copies
-        self.last_holders = LastHolders(context, specs, self.states, self._spare_keeper)
-        self._rebuilder = blocks_at and Rebuilder(
-            context, sync, specs, layouts, self.last_holders, own=self.states, blocks_at=blocks_at
-        )
-        self._handlers = RequestHandlers(
-            context,
-            self._fragments,
-            is_serving=lambda: self.is_serving,
-            spares=lambda: self.spares,
-            latecomers=self._latecomers,
-            backlog=sync.backlog,
-        )
-        self.amendment_exchange = AmendmentExchange(context, sync, self._followed_states)
-        self.common_versions = CommonVersions()
-        self._lacks_trust = False
-        context.own_tips = self.tips
-        self._keeping_spares: asyncio.Task[None] | None = None
+        self.last_holders = LastHolders(context, specs, held, self._spare_keeper)
+        self._rebuilder: Rebuilder | None = None
+        if blocks_at is not None:
+            self._rebuilder = Rebuilder(context, sync, specs, layouts, self.last_holders, held, blocks_at=blocks_at)
+
+        # Rounds.
+        self.standby = Standby(context, held, sync.backlog, self._spare_keeper)
+        self._waits = StatusWaits(context.gate, held, sync.sources)
+        self._scheduler = RoundScheduler(context, held, self._follower, self.standby, self._waits)
+        self._handlers = RequestHandlers(context, held, self.spares, self._latecomers, sync.backlog)
         for index, state in sorted(states.items()):
-            is_valid = index not in invalid_starts
-            fragment = self._fragments[index] = FragmentAverager(
-                context, index, layouts[index], state, parameters, on_applied=self._end_round, start_is_valid=is_valid
-            )
+            fragment = self._hold(index, layouts[index], state, parameters, is_valid=index not in invalid_starts)
             if index in commits:
                 fragment.applier.history.remember(commits[index], state.version, state.digest)
-            fragment.enter(Lifecycle.READY)
+            self._serve(fragment)
         self._handlers.register()
         self._size_buffers()
-        context.watch_rounds(
-            lambda: [
-                fragment.index for fragment in list(self._fragments.values()) if self._scheduler.is_in_round(fragment)
-            ]
-        )
+
+    @property
+    def gate(self) -> Gate:
+        """The gate that decides whether this peer trains."""
+        return self.context.gate
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether this peer has the swarm's state and takes part in rounds."""
+        return self._fragments.is_serving
+
+    @property
+    def leaving(self) -> bool:
+        """Whether `begin_leaving` has been called."""
+        return self._fragments.is_leaving
+
+    def begin_leaving(self) -> None:
+        """Record that training has stopped for good, so that the remaining drift goes into a round at once."""
+        self._fragments.is_leaving = True
 
     async def sync_all(self) -> int:
         """Bring every held fragment to the swarm's newest tip; returns how many were downloaded. Raises StateError if a
         newer tip exists and no peer can give it."""
         self.synchronizer.backlog.is_joining = not self.is_serving
-        appliers = [fragment.applier for fragment in self._fragments.values()]
+        appliers = self._fragments.appliers()
         stored = sum(one.results.log.num_commits_after(one.ledger.state.version) for one in appliers)
         with operations.track("repeating the rounds since the checkpoint" if stored else "", stored, "rounds"):
             return sum(await asyncio.gather(*map(self._sync, appliers)))
@@ -192,7 +179,7 @@ class Averager(RunView):
 
     def start(self) -> None:
         """Begin to open rounds and to take part in others'."""
-        self.is_serving = True
+        self._fragments.is_serving = True
         self.synchronizer.backlog.is_joining = False
         self.standby.poll()
         self.context.directory.subscribe(on_status=self._on_status)
@@ -200,7 +187,7 @@ class Averager(RunView):
             self._scheduler.begin(fragment)
         self._refresh_counts()
         self._tick_task = asyncio.create_task(self._scheduler.tick_forever())
-        self._renew_spares()
+        self.standby.start_or_pause_spares()
         if self._rebuilder is not None:
             self.last_holders.poll()
             self.context.spawn(self.last_holders.poll_forever())
@@ -212,16 +199,8 @@ class Averager(RunView):
         for index, count in tokens.items():
             self._token_counter.on_released(index, count)
 
-    def _renew_spares(self) -> None:
-        """Thousands of dormant peers that followed commits for their spare copies would fill the lines of the seats."""
-        if self._keeping_spares is not None and self.standby.is_dormant():
-            self._keeping_spares.cancel()
-            self._keeping_spares = None
-        elif self._keeping_spares is None and self._spare_keeper is not None and not self.standby.is_dormant():
-            self._keeping_spares = self.context.spawn(self._spare_keeper.poll_forever())
-
     async def stop(self) -> None:
-        self.is_serving = False
+        self._fragments.is_serving = False
         await cancel_and_wait([task for task in [self._tick_task, *self.context.tasks] if task is not None])
         for fragment in list(self._fragments.values()):
             await fragment.delete_files()
@@ -230,7 +209,7 @@ class Averager(RunView):
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """Record an inner step of all fragments. Called on the training thread; only `sync` runs give `gradients`."""
-        for fragment in self._ready():
+        for fragment in self._fragments.ready():
             fragment.ledger.trained(tokens, gradients)
 
     def trained_fragment(self, index: int, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
@@ -251,42 +230,45 @@ class Averager(RunView):
         that has just failed, or that cannot be opened."""
         while self.context.keeps_step():
             self._scheduler.tick()
-            if not any(map(self._scheduler.is_in_round, self._fragments.values())):
+            if not any(fragment.rounds.is_in_round() for fragment in self._fragments.values()):
                 return
             await asyncio.sleep(TICK_S / 20)
 
     def discard_drift(self) -> None:
         """Give up what is in no commit, except for fragments that are in a round."""
-        for fragment in self._ready():
-            if fragment.ledger.pending_tokens and not self._scheduler.is_in_round(fragment):
+        for fragment in self._fragments.ready():
+            if fragment.ledger.pending_tokens and not fragment.rounds.is_in_round():
                 fragment.applier.discard_surplus()
 
     def states(self) -> list[GlobalState]:
         """The states of the fragments held, in their order in the run."""
-        return [fragment.ledger.state for fragment in self._ready()]
+        return self._fragments.states()
 
     def ledgers(self) -> dict[int, Ledger]:
         """Fragment -> its ledger, of the fragments held."""
-        return {fragment.index: fragment.ledger for fragment in self._ready()}
+        return {fragment.index: fragment.ledger for fragment in self._fragments.ready()}
+
+    def appliers(self) -> list[CommitApplier]:
+        """Return the appliers of the held fragments, in their order in the run."""
+        return [fragment.applier for fragment in self._fragments.ready()]
 
     def commits(self, states: Iterable[GlobalState]) -> dict[int, list[Commit]]:
         """The commits that led to these states of this peer, by fragment (`CommitHistory.leading_to`)."""
-        held = {fragment.index: fragment.applier.history for fragment in self._ready()}
+        held = {fragment.index: fragment.applier.history for fragment in self._fragments.ready()}
         return {s.fragment: held[s.fragment].leading_to(s.version, s.digest) for s in states if s.fragment in held}
 
     def pending(self) -> list[int]:
         """Tokens that are in no commit yet, one number for each fragment of the run. Empty where `tips` is."""
-        held = {fragment.index: fragment.ledger.pending_tokens for fragment in self._ready()}
+        held = {fragment.index: fragment.ledger.pending_tokens for fragment in self._fragments.ready()}
         return [held.get(index, 0) for index in range(self.context.run.fragments)] if self.is_serving and held else []
 
     def round_bytes(self) -> int:
         """The usual size of one contribution to each fragment that this peer holds."""
-        return sum(fragment.rounds.member.uplinks.contribution_bytes for fragment in self._ready())
+        return sum(fragment.rounds.member.uplinks.contribution_bytes for fragment in self._fragments.ready())
 
     def abstains(self) -> list[int]:
         """Fragments of which this peer opposes no new version, since it may have missed some."""
-        appliers = [fragment.applier for fragment in self._ready()]
-        return [applier.fragment for applier in appliers if applier.is_damaged or applier.voters.abstains()]
+        return [applier.fragment for applier in self.appliers() if applier.is_damaged or applier.voters.abstains()]
 
     def lacks_intact_copy(self) -> bool:
         """Whether the files of a state are damaged, and no other peer can restore it."""
@@ -298,44 +280,10 @@ class Averager(RunView):
         own = {state.fragment: state.tokens for state in self.states()}
         return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbors have old states
 
-    def may_train(self) -> bool:
-        """Whether this peer may train. False while the run has no seat for this peer, or while it waits for its
-        `awaited_state`."""
-        return self.standby.duty == "training" and not self.awaited_state()
-
-    def awaited_state(self) -> str:
-        """What this peer waits for if its work would be lost or do harm, and otherwise an empty string."""
-        backlog = self.synchronizer.backlog
-        if self.is_stuck:
-            return "a pass that stands still"
-        if self.last_holders.must_pause:
-            return self.last_holders.describe()
-        if self.context.awaited_company:
-            return f"{self.context.awaited_company}, who may have a newer model"
-        if self._lacks_trust and self.context.directory.alive():
-            return UNTRUSTED
-        is_behind = any(index in self.held() for index in backlog.behind())
-        return (backlog.text or "the newest weights") if is_behind else ""
-
-    @property
-    def is_stalled(self) -> bool:
-        """Whether this peer's uncommitted work has reached its limit (lead.py), or cannot be saved."""
-        return self._scheduler.is_stalled or self.awaits_disk
-
-    def awaits_round(self) -> bool:
-        """Whether to read no more text until a round has succeeded, at this peer or at a later stage."""
-        if self._stalled_stages and not self._stalled_stages.isdisjoint(self.context.directory.alive()):
-            return True
-        return self.is_stalled
-
-    def must_pause(self) -> bool:
-        """Whether to read no text for now."""
-        return self.is_diverged or self.awaits_round()
-
     def awaited_peers(self) -> set[str]:
         """The peers that are known to hold up rounds. Call it on the network's event loop."""
-        missing = {peer_id for fragment in self._ready() for peer_id in fragment.rounds.opener.missing}
-        return set(self.context.delays.slow_peers()) or missing or self._stalled_stages
+        missing = {peer_id for fragment in self._fragments.ready() for peer_id in fragment.rounds.opener.missing}
+        return set(self.context.delays.slow_peers()) or missing or self._waits.stalled_stages
 
     def estimated_tokens(self) -> int:
         """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. Pending tokens
@@ -346,29 +294,9 @@ class Averager(RunView):
         me = self.context.keypair.peer_id
         expected = (
             method_of(one.applier.run).pace.expected_tokens(one.ledger.state, me, one.ledger.pending_tokens)
-            for one in self._ready()
+            for one in self._fragments.ready()
         )
         return max(estimate, min(expected, default=0))
-
-    def phase_tokens(self) -> int:
-        """The progress that selects the phase in the run config. Unlike an estimate it never falls, which would reopen
-        old sources. In a shortened run it is scaled to the planned length."""
-        run = self.context.run
-        tokens = self.swarm_tokens()
-        if len(run.phases) < 2 or run.averaging.method.is_exact:
-            return tokens
-        tokens = self._phase_tokens = max(self._phase_tokens, self.estimated_tokens())
-        return max(tokens, tokens * run.train.total_tokens // self.total_tokens())
-
-    def learning_rate(self) -> float:
-        """The learning rate of this peer's next inner step."""
-        first = next((fragment.applier for fragment in self._ready()), None)
-        run, history = (first.run, first.ledger.state.contributor_history) if first else (self.context.run, ())
-        if self.total_tokens() < run.train.total_tokens:  # a short decay could be over before a commit has it
-            run = self.changes().applied_to(self.context.run)
-        changes = self.changes()
-        cuts = max(0, self.own_rate_cuts - changes.rate_cuts) if changes.has_default_rate(self.context.run) else 0
-        return self.rate_factor * RATE_CUT**cuts * outer_step.inner_rate(run, self.estimated_tokens(), history)
 
     def changes(self) -> Changes:
         """The owner's newest changes that this peer knows of, even if no commit has them yet."""
@@ -376,10 +304,10 @@ class Averager(RunView):
 
     def is_complete(self) -> bool:
         """Whether the run has all its tokens or was stopped, and this peer is not about to get a rollback."""
-        states = self._followed_states()
+        states = self._fragments.followed_states()
         if any(state.control.is_rolled_back_by(self.context.amendments.next_for(state)) for state in states):
             return False
-        if states and any(map(self._scheduler.may_follow_rollback, self._ready())):
+        if states and any(map(self._scheduler.may_follow_rollback, self._fragments.ready())):
             return False
         return self.changes().is_stopped or self.swarm_tokens() >= self.total_tokens()
 
@@ -387,21 +315,23 @@ class Averager(RunView):
         """Wait until everything that this peer trained is in commits or discarded. Returns False on timeout."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + deadline_s
-        while any(self.pending()) and clock() < deadline and not self.context.awaited_company:
+        while any(self.pending()) and clock() < deadline and not self.context.is_returning:
             await asyncio.sleep(TICK_S / 4)
         return not any(self.pending())
 
     def slowest_round_s(self) -> float:
         """The time that the bytes of a round of each fragment take on a slow line, and its arithmetic on a slow
         computer. It is 0 while this peer is too far behind to take part."""
-        if self.awaited_state():
+        if self.gate.is_held_for(*UNFIT_WEIGHTS):
             return 0.0
         size = self.round_bytes() if self.context.directory.alive() else 0
-        return 2 * size / result_fetcher.SLOW_BYTES_PER_S + sum(one.applier.slowest_compute_s for one in self._ready())
+        return 2 * size / result_fetcher.SLOW_BYTES_PER_S + sum(
+            one.applier.slowest_compute_s for one in self._fragments.ready()
+        )
 
     def is_last_donor(self) -> bool:
         """Whether another peer is fetching a state from this one that no peer that stays could give it."""
-        return any(map(self._is_last_donor_of, self._ready()))
+        return any(map(self._is_last_donor_of, self._fragments.ready()))
 
     def is_uploading(self) -> bool:
         """Whether another peer's transfer from this one advances."""
@@ -425,7 +355,7 @@ class Averager(RunView):
 
     def dropping(self) -> list[int]:
         """Fragments that `remove` is about to take away."""
-        return [fragment.index for fragment in self._ready() if fragment.lifecycle is Lifecycle.LEAVING]
+        return [fragment.index for fragment in self._fragments.ready() if fragment.lifecycle is Lifecycle.LEAVING]
 
     @property
     def awaits_holder(self) -> bool:
@@ -448,9 +378,7 @@ class Averager(RunView):
         Returns whether it was downloaded. Raises StateError if no peer can provide it; the fragment is then not added.
         """
         assert index not in self._fragments, f"fragment {index} is held already"
-        fragment = self._fragments[index] = FragmentAverager(
-            self.context, index, layout, state, parameters, on_applied=self._end_round, start_is_valid=trusted
-        )
+        fragment = self._hold(index, layout, state, parameters, is_valid=trusted)
         self._handlers.register()
         self._size_buffers()
         try:
@@ -460,7 +388,7 @@ class Averager(RunView):
             del self._fragments[index]
             raise
         self.context.schedule_at_boundary(fragment.ledger.write_pending_updates)
-        fragment.enter(Lifecycle.READY)
+        self._serve(fragment)
         self._scheduler.begin(fragment)
         self._tell_all()
         return downloaded
@@ -481,6 +409,8 @@ class Averager(RunView):
             await leave_copy(self.spares, fragment.applier)
         fragment.enter(Lifecycle.GONE)
         del self._fragments[index]
+        self.standby.remove_watch(index)
+        self.synchronizer.backlog.update_gate()
         self._size_buffers()
         await fragment.delete_files()
         self.synchronizer.unsaved.pop(index, None)
@@ -490,11 +420,38 @@ class Averager(RunView):
         self._tell_all()
         return fragment.ledger.pending_tokens
 
+    def _hold(
+        self,
+        index: int,
+        layout: FragmentLayout,
+        state: GlobalState,
+        parameters: Mapping[str, torch.nn.Parameter],
+        *,
+        is_valid: bool,
+    ) -> FragmentAverager:
+        fragment = FragmentAverager(
+            self.context,
+            self._fragments,
+            index,
+            layout,
+            state,
+            parameters,
+            on_applied=self._end_round,
+            start_is_valid=is_valid,
+        )
+        self._fragments[index] = fragment
+        return fragment
+
+    def _serve(self, fragment: FragmentAverager) -> None:
+        fragment.enter(Lifecycle.READY)
+        self.standby.add_watch(fragment.roster_watch)
+        self.synchronizer.backlog.update_gate()
+
     def _size_buffers(self) -> None:
         self.context.states.resize([fragment.ledger.state for fragment in self._fragments.values()])
 
     def _may_go(self, fragment: FragmentAverager) -> bool:
-        if fragment.ledger.pending_tokens or self._scheduler.is_in_round(fragment):
+        if fragment.ledger.pending_tokens or fragment.rounds.is_in_round():
             return False
         others = self._tips_elsewhere(fragment.index)
         return not others or any(tip.tokens >= fragment.ledger.state.tokens for tip in others.values())
@@ -502,14 +459,6 @@ class Averager(RunView):
     def _tips_elsewhere(self, index: int) -> dict[str, Tip]:
         statuses = self.context.directory.alive()
         return {peer_id: tip for peer_id, status in statuses.items() if (tip := status.tip(index)) is not None}
-
-    def _followed_states(self) -> list[GlobalState]:
-        """A dormant peer takes no part in a rollback: it downloads a newer state when it is admitted."""
-        return [] if self.standby.is_dormant() else self.states()
-
-    def _ready(self) -> list[FragmentAverager]:
-        """A copy, since the training thread reads it while the network's thread adds and removes fragments."""
-        return sorted((f for f in list(self._fragments.values()) if f.lifecycle.takes_part), key=lambda f: f.index)
 
     def _tell_all(self) -> None:
         """Send this peer's status now. Otherwise others would not invite it, or would wait for a fragment that it has
@@ -554,7 +503,7 @@ class Averager(RunView):
         # Decide whether this peer goes on training: by the roster, or else by the members' speeds.
         fragment.roster_watch.update_from_state(now, commit)
         if fragment.roster_watch.view is None:
-            self.standby.surplus.measure_round([one.applier for one in self._ready()], commit)
+            self.standby.surplus.measure_round(self.appliers(), commit)
         if fragment.roster_watch.view is not None or self.standby.surplus.stands_by:
             self.standby.poll()
 
@@ -570,10 +519,11 @@ class Averager(RunView):
     def _refresh_counts(self) -> None:
         self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
-        self._lacks_trust = any(map(self.synchronizer.sources.lacks_trusted_holder, self._followed_states()))
-        for fragment in self._ready():
+        for fragment in self._fragments.ready():
             fragment.tidy_snapshots()
-        self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)
+        self._trained_tokens = min(
+            (self._scheduler.trained_tokens(one, statuses) for one in self._fragments.ready()), default=0
+        )
         if len(self._fragments) < self.context.run.fragments:
             self._token_counter.on_statuses(statuses.values())
-        self._stalled_stages = stalled_stages(statuses, self.held())
+        self._waits.review(statuses)

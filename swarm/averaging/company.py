@@ -16,6 +16,7 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.commits.voters import ASLEEP_S
 from swarm.averaging.decisions import staleness
 from swarm.averaging.decisions.staleness import Position
+from swarm.averaging.gate import Reason
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
@@ -81,7 +82,7 @@ class LastActivePeers:
 
     @property
     def is_returning(self) -> bool:
-        return bool(self._context.awaited_company)
+        return self._context.is_returning
 
     def record(self, saved_versions: Mapping[int, int]) -> CompanyRecord:
         """What the next start must know, if it begins from these versions of the fragments."""
@@ -294,7 +295,8 @@ class LastActivePeers:
         return is_pending and is_owner(self._context.run, self._me)
 
     def _wait_for(self, names: Iterable[str]) -> None:
-        self._context.awaited_company = format_names(names)
+        awaited = format_names(names)
+        self._context.gate.hold_if(bool(awaited), Reason.RETURNING, f"for {awaited}, who may have a newer model")
 
 
 def _is_copied(state: GlobalState, statuses: Mapping[str, Status]) -> bool:

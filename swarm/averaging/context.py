@@ -8,7 +8,7 @@ import math
 import random
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
@@ -22,8 +22,9 @@ from swarm.averaging.commits.upload_meter import UploadMeter
 from swarm.averaging.commits.work_report import WorkReport
 from swarm.averaging.decisions.opening import RoundQueue
 from swarm.averaging.decisions.unlinked import UnlinkedReducers
+from swarm.averaging.gate import Gate, Reason
 from swarm.averaging.network import Directory, Messenger
-from swarm.averaging.state.contribution import OpenContribution
+from swarm.averaging.state.contribution import OfferedContribution, OpenContribution
 from swarm.averaging.state.roster import Roster, is_owner
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.slow_uploads import SlowUploads
@@ -38,7 +39,6 @@ from swarm.host.spool import MemorySpool, Spool
 from swarm.network.access.peer_names import PeerNames
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Tip
 from swarm.store.server import Server
 
 log = logging.getLogger(__name__)
@@ -62,6 +62,31 @@ class AtBoundary(Protocol):
     def __call__[T](self, function: Callable[[], T]) -> Awaitable[T]: ...
 
 
+class WeightUser(Protocol):
+    """Keeps something that depends on the working weights, such as the graph of a pass."""
+
+    def before_write(self, fragment: int) -> None:
+        """Prepare for a change of that fragment's working weights."""
+
+
+class ContributionJournal(Protocol):
+    """Keeps a saved drift consistent with the rounds that follow its saving."""
+
+    async def note_contribution(self, fragment: int, contribution: OpenContribution) -> None:
+        """Record a contribution before it is sent. Raises PeerRefused if it must not be sent."""
+
+
+class RequiredTexts(Protocol):
+    """Knows the members' texts that a round must include."""
+
+    def lacks_text(self, absent: Collection[str]) -> bool:
+        """Return whether a round without these peers would leave out a text that is due."""
+
+
+def _daily_precautions() -> DailyAllowance:
+    return DailyAllowance(PRECAUTION_BYTES, clock=lambda: asyncio.get_running_loop().time())
+
+
 @dataclass
 class RoundContext:
     run: RunConfig
@@ -77,31 +102,23 @@ class RoundContext:
     """16 hex digits that make a proposal unlike any other"""
     chance: random.Random = field(default_factory=random.SystemRandom)
     """All random decisions of this peer. They include what it checks, so they must be unpredictable"""
-    lacks_text: Callable[[Collection[str]], bool] = lambda failed: False
-    """whether a round without these peers would leave out a text that is due (private_data/pacer.py)"""
-    note_contribution: Callable[[int, OpenContribution], Awaitable[None]] | None = None
-    """Set once the drift is being saved. It gets each contribution to a fragment before that is sent, and may refuse"""
     spool: Spool = field(default_factory=MemorySpool)
     saved: SavedStates = field(default_factory=SavedStates)
     server: Server | None = None
     """That of the endpoint, if the peer shares other objects than states"""
-    precautions: DailyAllowance = field(
-        init=False,
-        default_factory=lambda: DailyAllowance(PRECAUTION_BYTES, clock=lambda: asyncio.get_running_loop().time()),
-    )
+    precautions: DailyAllowance = field(default_factory=_daily_precautions)
     """Limits what is written only in case a missing peer returns"""
     windows: RequestWindows = field(init=False, default_factory=RequestWindows)
     states: StateStore = field(init=False)
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
-    colleagues: Colleagues = field(init=False, default_factory=Colleagues)
+    colleagues: Colleagues = field(default_factory=Colleagues)
     names: PeerNames = field(init=False)
     reputation: Reputation = field(init=False)
     work_report: WorkReport = field(init=False)
     flops: float = field(init=False, default=0.0)
     """As in this peer's status"""
-    awaited_company: str = field(init=False, default="")
-    """The names of the peers that this one must meet before it trains or opens a round (averaging/company.py)"""
+    gate: Gate = field(init=False, default_factory=Gate)
     discards: DiscardReport = field(init=False)
     delays: LineDelays = field(init=False)
     upload_meter: UploadMeter = field(init=False, default_factory=UploadMeter)
@@ -131,29 +148,77 @@ class RoundContext:
         self.discards = DiscardReport(self.emit)
         self.delays = LineDelays(self.endpoint, self.directory, self.spawn)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
-        self.own_tips: Callable[[], list[Tip | None]] = list
-        """As in this peer's status. The averager sets it"""
-        self._in_rounds: Callable[[], Collection[int]] = tuple
-        self._before_write: Callable[[int], None] = lambda fragment: None
+        self._weight_user: WeightUser | None = None
+        self._journal: ContributionJournal | None = None
+        self._texts: RequiredTexts | None = None
+
+    def for_spare_copies(self) -> RoundContext:
+        """Return a context for the commits that spare copies follow.
+
+        These are no events of this peer, and involve neither its training thread nor its disk. They share the memory
+        and the request windows of its rounds."""
+        quiet = replace(
+            self,
+            emit=lambda event: None,
+            at_boundary=_run_now,
+            spool=MemorySpool(is_full=True),
+            retention=self.retention.in_memory(),
+            colleagues=Colleagues(),
+            precautions=_daily_precautions(),
+        )
+        quiet.results = self.results
+        quiet.applying = self.applying
+        quiet.windows = self.windows
+        return quiet
+
+    @property
+    def is_returning(self) -> bool:
+        """Whether this peer must meet others before it trains, opens a round or signs one."""
+        return self.gate.is_held_for(Reason.RETURNING)
+
+    def record_flops(self, flops: float) -> None:
+        """Record the measured speed, with which this peer competes for a seat."""
+        self.flops = flops
+
+    def record_rosters(self, rosters: dict[int, Roster | None]) -> None:
+        """Record the newest known roster of each fragment that this peer holds."""
+        self.rosters = rosters
+
+    def keep_step_while_alone(self, token_s: float) -> None:
+        """Time the rounds of a lone peer by its tokens instead of the clock, at this many seconds for each."""
+        self.lone_token_s = token_s
 
     def keeps_step(self) -> bool:
-        """Whether this peer's rounds fall on fixed steps, so that its run can be repeated. Any thread may call it."""
-        return self.lone_token_s > 0 and not any(one.role == "trainer" for one in self.directory.alive().values())
+        """Return whether rounds fall on fixed steps, so that the run can be repeated. Any thread may call it."""
+        if self.lone_token_s <= 0:
+            return False
+        return not any(status.role == "trainer" for status in self.directory.alive().values())
 
-    def watch_rounds(self, in_rounds: Callable[[], Collection[int]]) -> None:
-        """Set the function that tells which rounds are under way. `in_rounds` says of which fragments this peer is in a
-        round now. Its averager, which knows, is made with this context, and so after it."""
-        self._in_rounds = in_rounds
-
-    def watch_writes(self, before_write: Callable[[int], None]) -> None:
-        """Set the function that announces changes of the working weights. `before_write(fragment)` is called before the
-        working weights of a fragment change. The model's stage is made after the averager; before it is there, nothing
-        reads the weights that could have to know."""
-        self._before_write = before_write
+    def watch_writes(self, user: WeightUser) -> None:
+        """Announce each later change of the working weights to `user`."""
+        self._weight_user = user
 
     def before_write(self, fragment: int) -> None:
         """Announce that the working weights of that fragment are about to change."""
-        self._before_write(fragment)
+        if self._weight_user is not None:
+            self._weight_user.before_write(fragment)
+
+    def use_journal(self, journal: ContributionJournal | None) -> None:
+        """Record each later contribution in this journal, or in none."""
+        self._journal = journal
+
+    async def note_contribution(self, fragment: int, contribution: OfferedContribution) -> None:
+        """Record a contribution in the journal, if there is one. Raises PeerRefused if it must not be sent."""
+        if self._journal is not None:
+            await self._journal.note_contribution(fragment, contribution.record())
+
+    def require_texts(self, texts: RequiredTexts) -> None:
+        """Commit no later round that leaves out one of these texts."""
+        self._texts = texts
+
+    def lacks_text(self, absent: Collection[str]) -> bool:
+        """Return whether a round without these peers would leave out a required text."""
+        return self._texts is not None and self._texts.lacks_text(absent)
 
     def has_personal_texts(self) -> bool:
         """Whether a member has brought a text. The shares of the texts then set the peers' speeds."""
@@ -166,10 +231,6 @@ class RoundContext:
         statuses = self.directory.alive().values()
         scopes = {status.health.record.scope for status in statuses if status.health and not status.stands_by}
         return len(scopes) <= 1 and not self.has_personal_texts()
-
-    def has_room_for(self, fragment: int) -> bool:
-        """Whether there is memory for a round of this fragment in addition to those in progress."""
-        return len(set(self._in_rounds()) - {fragment}) < self.retention.max_rounds
 
     def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start work in the background. It is cancelled when the peer stops."""
@@ -239,3 +300,7 @@ class RoundContext:
         now = (self.endpoint.bytes_sent, self.endpoint.bytes_received)
         before, self._bytes_before = self._bytes_before, now
         return now[0] - before[0], now[1] - before[1]
+
+
+async def _run_now[T](function: Callable[[], T]) -> T:
+    return function()

@@ -10,7 +10,9 @@ import torch
 from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.replayer import is_large
 from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.commits.model_rank import ModelRank
 from swarm.averaging.context import RoundContext
 from swarm.averaging.round.protocol import FragmentRounds
 from swarm.averaging.seats.notices import RosterWatch
@@ -62,6 +64,7 @@ class FragmentAverager:
     def __init__(
         self,
         context: RoundContext,
+        holdings: Holdings,
         index: int,
         layout: FragmentLayout,
         state: GlobalState,
@@ -87,11 +90,12 @@ class FragmentAverager:
             ledger=self.ledger,
             start_is_valid=start_is_valid,
             is_large=is_large(state),
+            model_rank=ModelRank(context, holdings),
             gets_results_pushed=lambda proposal_id: self.rounds.member.gets_results_pushed(proposal_id),
             seconds_in=lambda proposal_id: self.rounds.member.seconds_in(proposal_id),
             on_applied=partial(on_applied, self),
         )
-        self.rounds = FragmentRounds(context, self.applier)
+        self.rounds = FragmentRounds(context, self.applier, holdings)
         self.roster_watch = RosterWatch(context, self.applier)
         self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.saved)
         self.donor.resume(index)

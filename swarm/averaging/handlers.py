@@ -5,7 +5,6 @@ Every request is validated first (I4). Requests that arrive while this peer is j
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
 from typing import Any
 
 from swarm.averaging.catch_up.backlog import Backlog
@@ -16,6 +15,7 @@ from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.messages import Commit, RoundInvitation, RoundProposal
 from swarm.averaging.context import RoundContext
 from swarm.averaging.fragment import FragmentAverager
+from swarm.averaging.held import HeldFragments
 from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import StoredStates
 from swarm.averaging.state.credit import split_credit
@@ -46,21 +46,21 @@ RESULTS = CallRate(1000.0, burst=1000)
 class RequestHandlers(ObjectSource):
     """Answers other peers' requests to the averager.
 
-    `fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this peer has
-    the swarm's state yet. `spares` are copies of other fragments; their states and commits are served as well."""
+    `spares` are copies of fragments that this peer does not hold. Their states and commits are served as well."""
 
     def __init__(
         self,
         context: RoundContext,
-        fragments: Mapping[int, FragmentAverager],
-        is_serving: Callable[[], bool],
-        spares: Callable[[], StoredStates | None],
+        fragments: HeldFragments,
+        spares: StoredStates | None,
         latecomers: Latecomers,
         backlog: Backlog,
     ) -> None:
         super().__init__()
         (context.server or Server(context.endpoint)).share(STATE, self)
-        self._context, self._fragments, self._is_serving, self._spares = context, fragments, is_serving, spares
+        self._context = context
+        self._fragments = fragments
+        self._spares = spares
         self._latecomers = latecomers
         self._backlog = backlog
         self._introducing: asyncio.Task[None] | None = None
@@ -97,7 +97,7 @@ class RequestHandlers(ObjectSource):
         index = header.get("fragment")
         if type(index) is not int or not 0 <= index < self._context.run.fragments:  # True is an int
             raise BadMessage("there is no such fragment")
-        if not self._is_serving():
+        if not self._fragments.is_serving:
             raise PeerRefused("this peer is still joining")
         return index
 
@@ -114,7 +114,7 @@ class RequestHandlers(ObjectSource):
 
     def _spares_for(self, header: dict[str, Any]) -> StoredStates | None:
         """The spare copies if the request is for one of them, or None if it is for a fragment that this peer holds."""
-        index, spares = self._index(header), self._spares()
+        index, spares = self._index(header), self._spares
         fragment = self._fragments.get(index)
         held = fragment is not None and fragment.lifecycle.takes_part
         return spares if spares is not None and not held and spares.has(index) else None

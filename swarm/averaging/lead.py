@@ -14,6 +14,7 @@ MAX_LEAD_ROUNDS = 3
 MIN_LEAD_S = 8.0
 """Long enough to notice a dead opener and to repeat its round"""
 MEASURED_INTERVALS = 3
+OVERDUE_TEXT = "for an overdue round"
 
 
 class LeadLimit:

@@ -5,6 +5,7 @@ from typing import Protocol
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.context import RoundContext
 from swarm.averaging.decisions import finality
+from swarm.averaging.held import tips_of
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.network.wire.records import Tip
@@ -15,8 +16,9 @@ class RunView(Protocol):
 
     context: RoundContext
     amendment_exchange: AmendmentExchange
-    is_serving: bool
 
+    @property
+    def is_serving(self) -> bool: ...
     def states(self) -> list[GlobalState]: ...
     def pending(self) -> list[int]: ...
     def abstains(self) -> list[int]: ...
@@ -33,8 +35,7 @@ class RunView(Protocol):
     def tips(self) -> list[Tip | None]:
         """One tip for each fragment of the run, None where it is not held. The list is empty while this peer holds
         none, or is joining."""
-        held = {one.fragment: Tip(version=one.version, digest=one.digest, tokens=one.tokens) for one in self.states()}
-        return [held.get(index) for index in range(self.context.run.fragments)] if self.is_serving and held else []
+        return tips_of(self.states(), self.context.run.fragments) if self.is_serving else []
 
     def total_tokens(self) -> int:
         """The length of the run, with `changes`."""

@@ -10,7 +10,7 @@ import logging
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -21,12 +21,15 @@ from swarm.averaging.decisions import staleness
 from swarm.averaging.decisions.opening import FEWEST_RESTED_ROUNDS, OpeningDecision, OpeningView, decide
 from swarm.averaging.follow import CommitFollower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
-from swarm.averaging.lead import LeadLimit
+from swarm.averaging.gate import Reason
+from swarm.averaging.held import HeldFragments
+from swarm.averaging.lead import OVERDUE_TEXT, LeadLimit
 from swarm.averaging.methods import method_of
 from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy
+from swarm.averaging.status_waits import StatusWaits
 from swarm.errors import NetworkError, StateError
 from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.records import Status
@@ -69,36 +72,32 @@ class _Schedule:
     """when this peer may open the next round, after one that failed"""
     recent_round_s: deque[float] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS))
     """durations of the last rounds that this peer opened"""
-    is_opening: bool = False
     opened_at: float = -math.inf
     spares_line: bool = False
     """whether the next round can wait, so that rounds use only their share of the uplinks"""
 
 
 class RoundScheduler:
-    """Opens the rounds that are due.
-
-    `fragments` are those held, by their index in the run; they may change. `is_leaving` says whether this peer has
-    permanently stopped training."""
+    """Opens the rounds that are due, and holds the gate while they are overdue. It runs on the network's event loop."""
 
     def __init__(
         self,
         context: RoundContext,
-        fragments: Mapping[int, FragmentAverager],
+        fragments: HeldFragments,
         follower: CommitFollower,
         standby: Standby,
-        *,
-        is_leaving: Callable[[], bool],
+        waits: StatusWaits,
     ) -> None:
-        self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
+        self._context = context
+        self._fragments = fragments
+        self._follower = follower
         self._standby = standby
+        self._waits = waits
         self._lockstep = context.run.averaging.method.is_lockstep
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
         self._woke_at = -math.inf
         self._ready: list[int] | None = None
-        """The fragments that could open a round in this tick, once a queued one has asked"""
-        self.is_stalled = False
-        """whether the uncommitted work of a fragment has reached its limit (lead.py); any thread may read it"""
+        """These fragments could open a round in this tick. They are found only once a queued one has asked."""
 
     async def tick_forever(self) -> None:
         loop = asyncio.get_running_loop()
@@ -129,7 +128,8 @@ class RoundScheduler:
                     is_stalled |= self._is_too_far_ahead(fragment, statuses, loop.time())
             except Exception:  # a bug of ours in one round must not end all rounds
                 log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
-        self.is_stalled = is_stalled
+        self._context.gate.hold_if(is_stalled, Reason.OVERDUE_ROUND, OVERDUE_TEXT)
+        self._waits.update_gate(statuses)
         return statuses
 
     def on_status(self, peer_id: str, status: Status) -> None:
@@ -154,10 +154,6 @@ class RoundScheduler:
         # where peers rotate, it is normal to be left out
         if self._me in commit.contributions or has_passed or proposal.crowded or proposal.has_roster:
             schedule.lead.record_interval(now, was_alone=len(proposal.members) == 1)
-
-    def is_in_round(self, fragment: FragmentAverager) -> bool:
-        """Whether this peer is the opener or a member of a round of the fragment."""
-        return self._schedule(fragment).is_opening or fragment.rounds.member.in_round()
 
     def trained_tokens(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> int:
         """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
@@ -190,7 +186,7 @@ class RoundScheduler:
             if status.tip(index) is not None
             and not status.is_dormant
             and not reputation.is_caught(peer_id)
-            and (not status.leaving or self._is_leaving() or status.pending[index : index + 1] > [0])
+            and (not status.leaving or self._fragments.is_leaving or status.pending[index : index + 1] > [0])
         ]
         state = fragment.ledger.state
         if self._follows_roster(fragment, statuses):
@@ -303,7 +299,7 @@ class RoundScheduler:
         is_crowd = crowd_factor > 1 or state.control.roster is not None
         if self._is_busy(fragment, now):
             # The order of openers begins again, or all peers whose time has come would open at once afterwards.
-            if is_queued or (is_crowd and self.is_in_round(fragment)):
+            if is_queued or (is_crowd and fragment.rounds.is_in_round()):
                 schedule.due_since = None
             return
         due = self._due_round(fragment, statuses, now)
@@ -326,7 +322,7 @@ class RoundScheduler:
         )
         if decide(view) is not OpeningDecision.OPEN:
             return
-        schedule.is_opening = True
+        fragment.rounds.is_opening = True
         schedule.opened_at = now
         if is_crowd:
             schedule.due_since = None  # the round may fail before the next tick
@@ -344,8 +340,8 @@ class RoundScheduler:
 
     def _head(self, statuses: Mapping[str, Status], now: float) -> int | None:
         """The queued fragment that may open its round now, if any."""
-        schedules = map(self._schedule, self._fragments.values())
-        if any(schedule.is_opening and now - schedule.opened_at < TICK_S for schedule in schedules):
+        opening = [fragment for fragment in self._fragments.values() if fragment.rounds.is_opening]
+        if any(now - self._schedule(fragment).opened_at < TICK_S for fragment in opening):
             return None  # its transfer has not been counted yet
         if self._ready is None:
             self._ready = [
@@ -374,14 +370,14 @@ class RoundScheduler:
 
     def _is_busy(self, fragment: FragmentAverager, now: float) -> bool:
         """Whether this peer cannot open a round of the fragment now, even if one is due."""
-        if self.is_in_round(fragment) or self._follower.is_switching_history(fragment):
+        if fragment.rounds.is_in_round() or self._follower.is_switching_history(fragment):
             return True
         spares_line = self._schedule(fragment).spares_line
         if spares_line or self._waits_for_line(fragment):
             version = fragment.ledger.state.version + 1
             if now < self._context.queue.free_at(fragment.index, version, spares_line=spares_line):
                 return True
-        has_room = self._context.has_room_for(fragment.index)
+        has_room = self._fragments.has_room_for(fragment.index)
         return not has_room or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss()
 
     def _waits_for_line(self, fragment: FragmentAverager) -> bool:
@@ -414,7 +410,7 @@ class RoundScheduler:
         """What seats and latecomers require of an opener. The last rounds of a run need no pause, since peers
         wait for them to leave."""
         state = fragment.ledger.state
-        if self._context.awaited_company:  # a round would fork a history that this peer does not know
+        if self._context.is_returning:  # a round would fork a history that this peer does not know
             return False
         if self._standby.is_dormant() or fragment.roster_watch.is_overtaken(now):
             return False
@@ -440,7 +436,7 @@ class RoundScheduler:
         return any(
             other.index < index
             and other.ledger.state.control.roster is None
-            and (self.is_in_round(other) or self._schedule(other).due_since is not None)
+            and (other.rounds.is_in_round() or self._schedule(other).due_since is not None)
             for other in self._fragments.values()
         )
 
@@ -510,7 +506,7 @@ class RoundScheduler:
 
     def _is_ending(self, fragment: FragmentAverager) -> bool:
         """Whether this peer has stopped training the fragment."""
-        return self._is_leaving() or fragment.lifecycle is Lifecycle.LEAVING
+        return self._fragments.is_leaving or fragment.lifecycle is Lifecycle.LEAVING
 
     def _would_outrun_latecomer(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         if not self._follower.delays_lone_round(fragment, len(self._fragments)) or self._is_ending(fragment):
@@ -575,7 +571,7 @@ class RoundScheduler:
         except (NetworkError, StateError) as error:
             log.warning("round of fragment %d: %s", fragment.index, error)
         finally:
-            schedule.is_opening = False
+            fragment.rounds.is_opening = False
             now = asyncio.get_running_loop().time()
             if commit is None:
                 schedule.retry_at = now + (TICK_S if self._lockstep else OPENING_RETRY_S)

@@ -58,7 +58,7 @@ class Saver:
                 self._write_checkpoint(averager)
             finally:
                 if self.paused is not None:  # only now, since the last round may have completed the run
-                    averager.context.note_contribution = None
+                    averager.context.use_journal(None)
                     self.paused.delete()
                 self.is_saved = self.autosave.has_saved(averager.states()) and not has_pending_work
 
@@ -67,7 +67,7 @@ class Saver:
         write to the working weights meanwhile."""
         assert self.paused is not None
         with self._lock:
-            averager.context.note_contribution = self._note_contribution
+            averager.context.use_journal(self)
             snapshot = self.paused.take_snapshot(averager.ledgers())
             self._write(averager, snapshot.states)
             if self.autosave.has_saved(snapshot.states):
@@ -95,9 +95,10 @@ class Saver:
             text = "the optimizer state and uncommitted training were not saved for the next start"
             averager.context.emit(Warning(f"{text}: {error.summary}"))
 
-    async def _note_contribution(self, index: int, contribution: OpenContribution) -> None:
+    async def note_contribution(self, fragment: int, contribution: OpenContribution) -> None:
+        """Record that a part of the saved drift is about to be sent. Raises PeerRefused if the disk is unusable."""
         assert self.paused is not None
         try:
-            await asyncio.to_thread(self.paused.note_contribution, index, contribution)
+            await asyncio.to_thread(self.paused.note_contribution, fragment, contribution)
         except HomeError as error:  # after a kill, the saved work would be offered a second time
             raise PeerRefused("this peer cannot use its disk", why=error.summary) from None

@@ -27,7 +27,7 @@ from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.data.shared.manifest import file_sources
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
-from swarm.events import Activity, Bus, Check, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.home.home import Home
 from swarm.host.hardware.device import device_name
 from swarm.host.hardware.retention import MINIMAL_RETENTION
@@ -312,12 +312,14 @@ class Participant(BaseParticipant):
     def start_training(self) -> None:
         began = time.monotonic()
         role = self.role
-        if self.averager is not None and isinstance(role, Providing):
+        if self.averager is not None and self.schedule is not None and isinstance(role, Providing):
             self._balance_texts(self.averager, role.inputs)
             if self._bases is not None:
                 self._training_tasks.append(self.network.submit(self._bases.keep_forever(self.averager)))
             if not self.run.averaging.method.is_exact:
-                self._recovery = LossRecovery(self.averager, self.entry.folder, role.inputs.text.own_key())
+                self._recovery = LossRecovery(
+                    self.averager, self.schedule, self.entry.folder, role.inputs.text.own_key()
+                )
         if isinstance(role, CaughtUp):
             trainer, training = self._prepare_training(role)
             self.role = training
@@ -348,19 +350,14 @@ class Participant(BaseParticipant):
             self.entry.store,
             status=self.status,
             is_removed=self.network.membership.is_removed,
-            show_wait=self._show_wait,
             finish_after_s=timeout_s if self.config.finish_without_absent else math.inf,
         )
         self._training_tasks.append(self.network.submit(inputs.balance.run_forever()))
 
-    def _show_wait(self, activity: Activity | None) -> None:
-        if self.trainer is not None:
-            self.trainer.waiting = activity
-
     def _prepare_training(self, role: CaughtUp) -> tuple[Trainer, Training]:
         run = self.run
         averager = self.averager
-        assert averager is not None
+        assert averager is not None and self.schedule is not None
         sampler = post_training.sampler_of(run, self.reward, self.entry.base_folder, self.bus.emit, self.swarm_tokens)
         if sampler is not None:
             sampler.longest_row = role.plan.longest_row
@@ -369,6 +366,7 @@ class Participant(BaseParticipant):
             role.held,
             role.plan,
             averager,
+            self.schedule,
             self.network,
             self.boundary,
             device=self._device,
@@ -422,7 +420,7 @@ class Participant(BaseParticipant):
         if text is None:
             return fields
         fields["text"] = text.status()
-        if fields["text"] is not None and self.averager is not None and not self.averager.may_train():
+        if fields["text"] is not None and self.averager is not None and not self.averager.gate.may_serve():
             fields["text"] = fields["text"].model_copy(update={"readings": {}})  # others read the rows that it claimed
         if (balance := self.text_balance) is not None:
             stage = fields.get("target") or span

@@ -208,7 +208,7 @@ class Mover:
         if averager.standby.surplus.stands_by:  # with other fragments, it may complete a pipeline
             return not averager.is_complete()
         has_roster = any(averager.context.rosters.values())
-        return averager.may_train() and not (has_roster and self._context.trainer.tokens_per_s)
+        return averager.gate.may_serve() and not (has_roster and self._context.trainer.tokens_per_s)
 
     def _snapshot_and_self(self) -> tuple[PlacementSnapshot, PlacedPeer]:
         context = self._context

@@ -24,6 +24,7 @@ from typing import Any
 from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.context import RoundContext
+from swarm.averaging.gate import Reason
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.layout import fragment_layout
@@ -67,11 +68,13 @@ from swarm.peer.result.result_server import ResultServer
 from swarm.peer.result.retirement import Retirement
 from swarm.train.boundary import Boundary
 from swarm.train.meter import TrainingMeter
+from swarm.train.schedule import TrainingSchedule
 from swarm.units import format_bytes
 from swarm.version import VERSION
 
 PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
 MAX_OWN_MADDRS = 8
+FULL_DISK_TEXT = "until a checkpoint can be written: free some disk space, or check the disk"
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +100,8 @@ class BaseParticipant(ABC):
         """Set from the phase AGREEING on"""
         self.averager: Averager | None = None
         """None at a rendezvous peer, and once the peer serves a result"""
+        self.schedule: TrainingSchedule | None = None
+        """It is None whenever `averager` is."""
         self._result_server: ResultServer | None = None
         self.trainer: TrainingMeter | None = None
         self.company: CompanyKeeper | None = None
@@ -219,12 +224,11 @@ class BaseParticipant(ABC):
 
     def restore(self, weights: LocalWeights, *, spare_disk: int | None, retention: Retention) -> dict[str, Any]:
         """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
-        began, context = time.monotonic(), self.context(retention)
+        began = time.monotonic()
         numels = [fragment_layout(fragment).numel for fragment in weights.fragments]
         if sum(numels) >= FEWEST_KERNEL_VALUES and (problem := use_kernels(self.home.path / "cache" / "kernels")):
             self.bus.emit(Warning(problem))
-        if max(numels, default=0) > SMALL_VALUES:
-            context.at_boundary = self._at_boundary_in_thread
+        context = self.context(retention, has_large_fragments=max(numels, default=0) > SMALL_VALUES)
         restored = restore_state(
             weights, context, self.network, self.entry.store, spare_disk=spare_disk, rebuilds=self.config.rebuild
         )
@@ -242,10 +246,11 @@ class BaseParticipant(ABC):
         """Without training, a function runs at once. For a large fragment, that would stall the event loop."""
         return await asyncio.wrap_future(await asyncio.to_thread(self.boundary.submit, function))
 
-    def context(self, retention: Retention = FULL_RETENTION) -> RoundContext:
+    def context(self, retention: Retention = FULL_RETENTION, *, has_large_fragments: bool = False) -> RoundContext:
+        at_boundary = self._at_boundary_in_thread if has_large_fragments else self.boundary
         links, trusted = (self.network.endpoint, self.network.directory), self.entry.trusted
         return RoundContext(
-            self.run, self.keypair, *links, self.boundary, self.bus.emit, retention, trusted, server=self.entry.server
+            self.run, self.keypair, *links, at_boundary, self.bus.emit, retention, trusted, server=self.entry.server
         )
 
     @property
@@ -259,6 +264,7 @@ class BaseParticipant(ABC):
         if isinstance(view, ResultServer):
             self._result_server = view
         else:
+            self.schedule = TrainingSchedule(view)
             self.averager = view
         self._amendments = AmendmentKeeper(self.entry.store, view)
         self.network.run(view.amendment_exchange.ask_some())
@@ -317,7 +323,7 @@ class BaseParticipant(ABC):
         return {}
 
     def _is_training(self) -> bool:
-        has_seat = self.averager is not None and self.averager.may_train()
+        has_seat = self.averager is not None and self.averager.gate.may_serve()
         return has_seat and self.trainer is not None and self.phase < PeerPhase.STOPPED
 
     def leave_reason(self) -> str | None:
@@ -349,7 +355,8 @@ class BaseParticipant(ABC):
 
     def phase_tokens(self) -> int:
         """The progress that selects the phase of the next batch."""
-        return self.swarm_tokens() if self.averager is None else self.averager.phase_tokens()
+        schedule = self.schedule
+        return self.swarm_tokens() if schedule is None else schedule.phase_tokens()
 
     def contributors(self) -> tuple[Credit, Mapping[str, str]]:
         """Who has trained how much of the model, and the names that they chose, by peer id. Any thread may call it."""
@@ -400,7 +407,7 @@ class BaseParticipant(ABC):
                 if await asyncio.to_thread(autosave.lacks_room, self.entry.store, averager.states()):
                     await asyncio.to_thread(self.try_checkpoint)  # it fails at once, and warns
                 is_kept = succession.others_keep(self.network.directory.alive().values(), averager.held())
-                averager.awaits_disk = autosave.keeps_failing() and not is_kept
+                averager.gate.hold_if(autosave.keeps_failing() and not is_kept, Reason.FULL_DISK, FULL_DISK_TEXT)
                 await asyncio.to_thread(self._saver.save_position, averager.states())
 
     async def _tick(self) -> None:
@@ -486,7 +493,8 @@ class BaseParticipant(ABC):
         self._advance(PeerPhase.STOPPED)
         if self.averager is not None and self.trainer is not None:
             # Others would move on meanwhile. A lone round can wait, and would only slow the saving down.
-            self.averager.leaving |= bool(self.network.directory.alive()) and not self._is_cut_off()
+            if self.network.directory.alive() and not self._is_cut_off():
+                self.averager.begin_leaving()
             self.try_checkpoint()
 
     def announce_saved(self, *, has_handed_over: bool = False) -> bool:
@@ -516,7 +524,7 @@ class BaseParticipant(ABC):
             self._emit_progress()
 
     async def _hand_over(self, averager: Averager) -> int:
-        averager.leaving = True
+        averager.begin_leaving()
         task = averager.context.spawn(leave.hand_over(averager, self.network.directory, stays=not self.is_pausing))
         with operations.track("finishing the last round", len(averager.held()), "fragments") as operation:
             while not task.done():
@@ -556,7 +564,7 @@ class BaseParticipant(ABC):
         if self.handover is not None:
             self._advance(PeerPhase.AGREEING)
             self._result_server = self.handover.server
-            self.averager = None
+            self.averager = self.schedule = None
         return self.handover
 
     def keep_serving(self) -> None:
@@ -579,7 +587,7 @@ class BaseParticipant(ABC):
                     self.try_checkpoint()  # a commit may have arrived since the last one
                 if self.company is not None:
                     self.company.save()
-                self.averager = self._result_server = None
+                self.averager = self.schedule = self._result_server = None
             self.network.stop()
             self._advance(PeerPhase.CLOSED)
             self._save_records(self._records.close)

@@ -474,7 +474,7 @@ class Peer:
             on_ready()
             overdue: SwarmError | None = None
             return_wait = ReturnWait(participant, self._config)
-            hang_watch = HangWatch(participant.averager, self._bus.emit) if participant.averager else None
+            hang_watch = HangWatch(participant.averager.gate, self._bus.emit) if participant.averager else None
             while not (reason or pause or overdue or self._stop.asked):
                 participant.set_limits(self._steering.config)
                 time.sleep(POLL_S)

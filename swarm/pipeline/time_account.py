@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import math
-from collections.abc import Callable
 
+from swarm.averaging.gate import Gate
 from swarm.network.wire.records import TimeShares
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.work_queue import INFERENCE, WorkQueue
@@ -22,10 +22,10 @@ class TimeAccount:
     """Measures on what a stage spends its time. It runs on the network's event loop, but any thread may call
     `shares`."""
 
-    def __init__(self, handler: MicrobatchHandler, work: WorkQueue, *, may_train: Callable[[], bool]) -> None:
+    def __init__(self, handler: MicrobatchHandler, work: WorkQueue, gate: Gate) -> None:
         self._handler = handler
         self._work = work
-        self._may_train = may_train
+        self._gate = gate
         self._total_s = dict.fromkeys(TimeShares.model_fields, 0.0)
         self._recent_s = dict(self._total_s)
 
@@ -54,7 +54,7 @@ class TimeAccount:
         """Whether this peer trains a part of the model, and has finished a microbatch."""
         handler = self._handler
         is_stage = 0 < handler.end - handler.first < handler.shape.num_fragments
-        return is_stage and handler.stage_runner.service_s > 0 and self._may_train()
+        return is_stage and handler.stage_runner.service_s > 0 and self._gate.may_serve()
 
     def _activity(self) -> str:
         urgency = self._work.running_urgency

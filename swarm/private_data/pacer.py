@@ -14,6 +14,7 @@ import threading
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
+from swarm.averaging.gate import Gate, Reason
 from swarm.averaging.state.control import RunText
 from swarm.config import RunConfig
 from swarm.network.wire.records import SHARED_TEXT, DeclaredText, TextPace
@@ -33,6 +34,10 @@ class TextPacer:
         self._read = Counter[str]()
         self._reports: Mapping[str, TextPace] = {}
         self._current = SHARED_TEXT
+        self._last_due = SHARED_TEXT
+        """This text was due when the gate was last open. A step that has passed the gate reads it."""
+        self._gate = Gate()
+        self._wait_text = ""
         self._leaving: Collection[str] = ()
 
     def set_own(self, text: DeclaredText | None, *, is_reader: bool) -> None:
@@ -41,6 +46,7 @@ class TextPacer:
         with self._lock:
             self.own = text
             self._is_reader = is_reader
+            self._update_gate()
 
     def update(self, texts: Sequence[RunText], reports: Mapping[str, TextPace], leaving: Collection[str] = ()) -> None:
         """Update the pace from the other peers' reports. `texts`: those that the run lists; `reports`: the newest one
@@ -58,12 +64,24 @@ class TextPacer:
                     self._times[key] = max(self._time(key), report.times[key])
             self._reports, self._leaving = reports, leaving
             self._advance_clock()
+            self._update_gate()
 
-    def claim_step(self) -> bool:
-        """Choose the text of the next step. Returns False if this peer has to wait."""
+    def control(self, gate: Gate) -> None:
+        """Hold this gate from now on, whenever none of this peer's texts may be read."""
         with self._lock:
-            self._current = (due := self._due()) or SHARED_TEXT
-            return due is not None
+            self._gate = gate
+            self._update_gate()
+
+    def explain_wait(self, text: str) -> None:
+        """Set what the user is shown while this peer has to wait. Short waits have an empty text."""
+        with self._lock:
+            self._wait_text = text
+            self._update_gate()
+
+    def choose_text(self) -> None:
+        """Choose the text of the batch that is about to be drawn."""
+        with self._lock:
+            self._current = self._last_due
 
     def must_wait(self) -> bool:
         with self._lock:
@@ -83,6 +101,7 @@ class TextPacer:
                 self._read[self._current] += tokens
                 self._advance(self._current, tokens)
                 self._advance_clock()
+                self._update_gate()
 
     def report(self) -> TextPace:
         with self._lock:
@@ -105,6 +124,12 @@ class TextPacer:
             present = {*self._readable(), *(own.key for own in owns if own is not None)}
             keys, horizon = [key for key, share in self._shares.items() if share], self._clock + 2 * self._lead()
             return [key for key in keys if len(keys) > 1 and key not in present and self._time(key) <= horizon]
+
+    def _update_gate(self) -> None:
+        due = self._due()
+        if due is not None:
+            self._last_due = due
+        self._gate.hold_if(due is None, Reason.OTHER_TEXTS, self._wait_text)
 
     def _readable(self) -> list[str]:
         """Its own text comes first, since other peers can read the shared one in its place."""

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import RunText
 from swarm.errors import SwarmError
-from swarm.events import Activity, Check, Warning
+from swarm.events import Check, Warning
 from swarm.home.run_store import RunStore
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
@@ -64,7 +64,6 @@ class TextBalance:
         *,
         status: Callable[[], Status],
         is_removed: Callable[[str], bool],
-        show_wait: Callable[[Activity | None], None] = lambda activity: None,
         finish_after_s: float = math.inf,
     ) -> None:
         context = averager.context
@@ -74,7 +73,6 @@ class TextBalance:
         self._pacer = pacer
         self._own = own
         self._status = status
-        self._show_wait = show_wait
         self._finish_after_s = finish_after_s
         self._me = TextPeer(context.keypair.peer_id, "")
         self._owner = context.run.access.owner or ""
@@ -96,8 +94,8 @@ class TextBalance:
         self._warning = text_messages.LastingWarning(BALANCE_TOPIC, context.emit)
         self._left_out = text_messages.LastingWarning(LEFT_OUT_TOPIC, context.emit)
         self._cut = text_messages.LastingWarning(CUT_TOPIC, context.emit)
-        averager.claim_step = pacer.claim_step
-        context.lacks_text = self._lacks_text
+        pacer.control(context.gate)
+        context.require_texts(self)
 
     def pace(self) -> TextPace:
         """The pace of this peer's text, for the status of a peer that holds fragment 0."""
@@ -189,7 +187,7 @@ class TextBalance:
             self._time_wait(everyone)
         else:
             self._blocked_at = math.inf
-        if self._lacks_text(()):
+        if self.lacks_text(()):
             self._averager.discard_drift()
         if not absent:
             self._ask_slowest()
@@ -239,10 +237,11 @@ class TextBalance:
         keys = self._pacer.lagging()[:1] if time.monotonic() - self._advanced_at > STALL_S else []
         return [view for view in self.views if view.text.key in keys]
 
-    def _lacks_text(self, failed: Collection[str]) -> bool:
+    def lacks_text(self, absent: Collection[str]) -> bool:
+        """Return whether a round without these peers would leave out a text that is due."""
         gone = self._others.keys() - self._context.directory.alive().keys()
         is_over = self._averager.leaving or self._averager.is_complete()
-        return bool(self._pacer.missing({*failed, *gone})) and not is_over
+        return bool(self._pacer.missing({*absent, *gone})) and not is_over
 
     def _long_gone(self) -> list[str]:
         now = time.monotonic()
@@ -296,4 +295,4 @@ class TextBalance:
             self._cut.update(text_messages.describe_cuts(self._others), now, solved="no online peer cuts its examples")
         if not (self.awaited or (self._pacer.must_wait() and (self._me.key or self._pacer.report().times))):
             self._claimed_step_at = now
-        self._show_wait(Activity("waiting", f"for {waits_for}") if now - self._claimed_step_at > SHOW_WAIT_S else None)
+        self._pacer.explain_wait(f"for {waits_for}" if now - self._claimed_step_at > SHOW_WAIT_S else "")

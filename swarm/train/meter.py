@@ -22,8 +22,6 @@ class TrainingMeter:
         """what ended the training, if an error did"""
         self.scoring: Activity | None = None
         """the status during a long measurement of the model"""
-        self.waiting: Activity | None = None
-        """the status while other members' texts hold this peer up"""
         self.is_computing = False
         """whether a step is under way; one that has grown or is compiled takes far longer than the last one"""
         self.may_compile = False

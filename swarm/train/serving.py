@@ -32,6 +32,7 @@ from swarm.train.memory.memory_modes import NextMode
 from swarm.train.memory.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.memory.microbatches import microbatch_sequences
 from swarm.train.optim.step_size import OwnStep
+from swarm.train.schedule import TrainingSchedule
 from swarm.train.stage_steps import StageSteps, steps_class
 from swarm.train.step.offloaded_stage import OffloadedStage
 from swarm.train.step.training_step import TrainingStep
@@ -77,6 +78,7 @@ async def start_pipeline_service(
     run: RunConfig,
     step: TrainingStep,
     averager: Averager,
+    schedule: TrainingSchedule,
     network: Network,
     boundary: Boundary,
     *,
@@ -99,7 +101,7 @@ async def start_pipeline_service(
     if plan.precision is not None:
         plan.precision.control(step.compute, compute.graphs)
         compute.before_pass = plan.precision.before_pass
-    averager.context.watch_writes(compute.before_write)
+    averager.context.watch_writes(compute)
     link_calls = transport.LinkTransport(network.endpoint)
     config = step.stage.model.config.get_text_config()
     bits, back_bits = run.wire_bits
@@ -107,7 +109,7 @@ async def start_pipeline_service(
         run,
         step.fragments,
         averager,
-        before_write=compute.before_write,
+        schedule,
         announce=lambda: network.submit(averager.announce()),
     )
     size = OwnStep(run, config.hidden_size, most_rows=mode.step_sequences)
@@ -160,7 +162,7 @@ async def start_pipeline_service(
             warn=warn,
         )
 
-    time_account = TimeAccount(chain, work, may_train=averager.may_train)
+    time_account = TimeAccount(chain, work, averager.gate)
     averager.context.spawn(time_account.run())
     service = PipelineService(work, compute, steps, chain, new_origin, boundary, time_account)
     service.limit_in_flight(plan.planner, range(*plan.fragment_span), plan.max_in_flight)

@@ -14,6 +14,7 @@ from collections.abc import Callable
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.gate import Gate
 from swarm.averaging.state.scaling import last_parallelism
 from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
@@ -43,6 +44,7 @@ class StageSteps:
         self._run = run
         self._compute = compute
         self._averager = averager
+        self._gate = averager.gate
         self._stepped_at = defaultdict[int, float](time.monotonic)
         self.weighted_tokens = 0.0
         """tokens trained here, times the share of the run's fragments that this peer computed: over all peers of a
@@ -85,7 +87,7 @@ class StageSteps:
     async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
         """Send this peer's text down the pipeline until `until()`. `origin` itself has `stream` and `on_step` too."""
         while not until():
-            await origin.run(until=lambda: until() or not self._averager.may_train() or self._averager.must_pause())
+            await origin.run(until=lambda: until() or not self._gate.may_read())
             if not until():
                 await asyncio.sleep(STANDBY_POLL_S)
 
@@ -151,10 +153,8 @@ class AdaptiveSteps(StageSteps):
             ahead = await origin.wait_for_steps(self._steps_ahead())
             if until():
                 return
-            if not self._averager.may_train():
-                await asyncio.sleep(STANDBY_POLL_S)
-            elif self._averager.must_pause() or not self._averager.claim_step():
-                await asyncio.sleep(PAUSE_POLL_S)
+            if not self._gate.may_read():
+                await asyncio.sleep(poll_interval_s(self._gate))
             else:
                 batch = await next_batch_async(stream, self.size.rows)
                 microbatches = batch.split(microbatch_sequences(self._run))
@@ -170,6 +170,9 @@ class SyncSteps(StageSteps):
     async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
         """Alternate between a batch and a round of every fragment."""
         while not until():
+            if not self._gate.may_read():
+                await asyncio.sleep(poll_interval_s(self._gate))
+                continue
             batch = await next_batch_async(stream, self._run.train.batch_sequences)
             version = min(state.version for state in self._averager.states())
             loss, tokens = await origin.step(batch.split(microbatch_sequences(self._run)), version=version)
@@ -191,3 +194,8 @@ def steps_class(run: RunConfig) -> type[StageSteps]:
     if not run.averaging.method.has_inner_steps:
         return SyncSteps
     return AdaptiveSteps if run.averaging.pace.needs_fresh_gradients else StageSteps
+
+
+def poll_interval_s(gate: Gate) -> float:
+    """Return how soon to ask a held gate again. The reasons that stop only the reading may pass within a step."""
+    return PAUSE_POLL_S if gate.may_serve() else STANDBY_POLL_S

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.gate import Reason
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.data.rewards.rollouts import RolloutSampler
@@ -38,8 +39,9 @@ from swarm.train.held_model import HeldModel
 from swarm.train.memory.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.meter import SPEED_WINDOW_S, TrainingMeter
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from swarm.train.schedule import TrainingSchedule
 from swarm.train.serving import PipelineService, start_pipeline_service
-from swarm.train.stage_steps import PAUSE_POLL_S, STANDBY_POLL_S, OnStep
+from swarm.train.stage_steps import STANDBY_POLL_S, OnStep, poll_interval_s
 from swarm.train.step.grpo import GrpoStep
 from swarm.train.step.training_step import TrainingStep
 
@@ -105,6 +107,7 @@ class Trainer(TrainingMeter):
         held: HeldModel,
         plan: HoldingPlan,
         averager: Averager,
+        schedule: TrainingSchedule,
         network: Network,
         boundary: Boundary,
         *,
@@ -117,6 +120,7 @@ class Trainer(TrainingMeter):
         super().__init__()
         self._run = averager.context.run
         self._averager = averager
+        self._gate = averager.gate
         self._network = network
         self._stream = stream
         self._precision = plan.precision
@@ -136,11 +140,11 @@ class Trainer(TrainingMeter):
         )
         self.may_compile = self.step.compute.trials.may_compile
         self.serving: PipelineService = network.run(
-            start_pipeline_service(self._run, self.step, averager, network, boundary, plan=plan)
+            start_pipeline_service(self._run, self.step, averager, schedule, network, boundary, plan=plan)
         )
         self.serving.compute.gradients.subscribe(self._step_for_pipeline)
         if device.type == "cpu" and self.is_whole_model and self._run.averaging.method.has_inner_steps:
-            averager.context.lone_token_s = usual_token_s(plan.planner)
+            averager.context.keep_step_while_alone(usual_token_s(plan.planner))
         self._own_microbatches: OwnMicrobatches | None = None
         self._inference_numbers = itertools.count(int(time.time()))
         """Far below those of the microbatches that train"""
@@ -217,19 +221,22 @@ class Trainer(TrainingMeter):
                     raise self._precision.error  # found in a microbatch, whose error only goes to its sender
                 if self._stream is None or not self.is_whole_model:
                     self._work_for_others()
-                elif not self._averager.may_train():  # the run has no seat for this peer
-                    self._idle(STANDBY_POLL_S)
-                elif self._averager.context.keeps_step() and self._averager.is_complete():
-                    self._idle(PAUSE_POLL_S)
-                elif self._averager.must_pause() or not self._averager.claim_step():
-                    self._idle(PAUSE_POLL_S)
                 else:
-                    self.serving.run_pending_work()
-                    self._train_on(self._stream.next_batch(self.serving.steps.size.rows))
+                    self._step_or_wait(self._stream)
         if self.is_whole_model or self._left_at is None:
             self._drain(deadline=time.monotonic() + self._drain_s)
         else:
             self._drain(deadline=self._left_at + self._drain_s, quiet_s=QUIET_S)
+
+    def _step_or_wait(self, stream: TextStream) -> None:
+        # Other peers train on until they leave, but a step beyond the end would keep a lone peer's run from repeating.
+        is_over = self._averager.context.keeps_step() and self._averager.is_complete()
+        self._gate.hold_if(is_over, Reason.COMPLETE)
+        if self._gate.may_read():
+            self.serving.run_pending_work()
+            self._train_on(stream.next_batch(self.serving.steps.size.rows))
+        else:
+            self._idle(poll_interval_s(self._gate))
 
     def _train_on(self, batch: Batch) -> None:
         steps, stage = self.serving.steps, self.step.stage
@@ -289,7 +296,7 @@ class Trainer(TrainingMeter):
     def _work_for_others(self) -> None:
         """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""
         self.serving.boundary.run_pending()
-        if self.serving.work.run_next(wait_s=WAIT_S if self._averager.may_train() else STANDBY_POLL_S):
+        if self.serving.work.run_next(wait_s=WAIT_S if self._gate.may_serve() else STANDBY_POLL_S):
             self._worked_at = time.monotonic()
         self.is_computing = time.monotonic() - self._worked_at < SPEED_WINDOW_S
 

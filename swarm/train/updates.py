@@ -15,6 +15,7 @@ from swarm.averaging.state.control import NO_CHANGES
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.host import operations
+from swarm.train.schedule import TrainingSchedule
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import StepResult, TrainingStep
 
@@ -25,7 +26,6 @@ class OptimizerUpdate:
 
     fragments: FragmentSet
     averager: Averager
-    before_write: Callable[[int], None]
     tokens: int
     learning_rate: float
     weight_decay: float
@@ -34,7 +34,7 @@ class OptimizerUpdate:
         """Take the optimizer step of these fragments. Returns False, and changes nothing, if a gradient is not
         finite."""
         for index in indices:
-            self.before_write(index)
+            self.averager.context.before_write(index)
             self.fragments[index].optimizer.set_weight_decay(self.weight_decay)
         return self.fragments.step(self.learning_rate, indices, within=self._writing)
 
@@ -56,14 +56,14 @@ class Updates:
         run: RunConfig,
         fragments: FragmentSet,
         averager: Averager,
+        schedule: TrainingSchedule,
         *,
-        before_write: Callable[[int], None] = lambda index: None,
         announce: Callable[[], object] = lambda: None,
     ) -> None:
         self.fragments = fragments
         self._run = run
         self._averager = averager
-        self._before_write = before_write
+        self._schedule = schedule
         self._announce = announce
         self._changes = NO_CHANGES
         self._weight_decay = run.train.weight_decay
@@ -105,9 +105,8 @@ class Updates:
         return OptimizerUpdate(
             self.fragments,
             self._averager,
-            self._before_write,
             tokens=tokens,
-            learning_rate=lr_scale * self._averager.learning_rate(),
+            learning_rate=lr_scale * self._schedule.learning_rate(),
             weight_decay=lr_scale * self._weight_decay,
         )
 

@@ -100,7 +100,7 @@ def test_a_lone_peer_with_adapters_has_the_losses_of_peft_also_after_a_resume(
                 peer = make(tmp_path / "home", **start)
                 peer.join()
                 run = peer.participant.run
-                peer.participant.averager.claim_step = lambda steps=steps: len(losses) < steps
+                peer.participant.averager.gate.may_read = lambda steps=steps: len(losses) < steps
                 peer.participant.start()
                 wait_until(lambda steps=steps: len(losses) == steps, timeout_s=WAIT_S, what="steps")
                 if not steps:

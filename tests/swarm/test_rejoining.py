@@ -59,13 +59,13 @@ def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, caps
         if access == "open":  # there, a peer that has never contributed to the owner's state is a stranger
             bob_id = bob.participant.network.peer_id
             wait_until(lambda: bob_id in owner.participant.contributors()[0], timeout_s=WAIT_S, what="Bob's round")
-        assert ada.participant.averager.may_train()
+        assert ada.participant.averager.gate.may_serve()
         stopped(owner)
         stopped(ada)
 
         ada = started(make(tmp_path / "ada", **line))
         assert bob.participant.network.peer_id in ada.participant.network.directory.alive()
-        assert ada.participant.averager.may_train()
+        assert ada.participant.averager.gate.may_serve()
         stopped(ada)
         bob.participant.trainer.stop()
         tokens = bob.participant.swarm_tokens()
@@ -77,7 +77,7 @@ def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, caps
         bob.close()
 
         ada = started(make(tmp_path / "ada", **line))
-        assert not ada.participant.averager.may_train(), "Bob has trained on after she left"
+        assert not ada.participant.averager.gate.may_serve(), "Bob has trained on after she left"
         ada.close()
         assert remove.main(["ada", "--home", str(tmp_path / "owner"), "--join-timeout-s", "1"]) == 0
         assert f"{ada_id} is removed" in capsys.readouterr().out

@@ -46,7 +46,7 @@ def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_
 
         def is_applying_a_commit():
             fragments = averager._fragments.values()
-            return any(averager._scheduler.is_in_round(one) or averager._follower.is_busy(one) for one in fragments)
+            return any(one.rounds.is_in_round() or averager._follower.is_busy(one) for one in fragments)
 
         wait_until(lambda: not is_applying_a_commit(), timeout_s=WAIT_S, what="the end of the applicant's last round")
         trained, tips = [peer.participant.trainer.tokens for peer in idle], last.tips()

@@ -180,6 +180,6 @@ def test_a_lone_peer_does_not_train_what_it_cannot_save(tmp_path, monkeypatch):
             patch.setattr(garbage, "free_bytes", lambda folder: -(10**12))
             peer.start()
             wait_until(waits, timeout_s=60, what="the pause")
-            assert peer.averager.must_pause()
+            assert not peer.averager.gate.may_read()
         tokens = peer.trainer.tokens
         wait_until(lambda: peer.trainer.tokens > tokens + 1000, timeout_s=60, what="more training")

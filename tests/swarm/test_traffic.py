@@ -95,7 +95,7 @@ def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path, m
         # open a round at the same moment as they do, and one of the two commits would be undone.
         refusals = [mock.Mock(return_value=False) for _ in peers]
         for peer, refusal in zip(peers, refusals, strict=True):
-            peer.participant.averager.claim_step = refusal
+            peer.participant.averager.gate.may_read = refusal
         wait_until(lambda: all(refusal.called for refusal in refusals), timeout_s=90, what="the last steps")
         for peer in peers:
             peer.participant.leave()

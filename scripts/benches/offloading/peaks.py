@@ -22,7 +22,7 @@ from unittest import mock
 import psutil
 
 from benches import options as common
-from swarm.averaging.averager import Averager
+from swarm.averaging.gate import Gate
 from swarm.config import PeerConfig, load_run
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.online.evaluator import Evaluator
@@ -122,7 +122,7 @@ def measure(folder: Path, name: str, layers: int, length: int) -> None:
 
     with (
         mock.patch.object(MemoryModeSelector, "best", plan),
-        mock.patch.object(Averager, "must_pause", lambda averager: bool(losses)),
+        mock.patch.object(Gate, "may_read", lambda gate: not losses),
         Home.open(options.home) as home,
     ):
         peer = Participant(options, home, bus, on_step=lambda loss, tokens: losses.append(loss))

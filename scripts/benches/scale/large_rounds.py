@@ -95,7 +95,8 @@ async def timed_round(peers: Sequence[DrivenPeer]) -> float:
     for peer in peers:
         peer.add_noise()
         peer.averager.trained(ROUND_TOKENS)
-        peer.averager.leaving = len(peers) == 1  # or a lone peer would wait for more tokens
+        if len(peers) == 1:  # or a lone peer would wait for more tokens
+            peer.averager.begin_leaving()
     began = time.process_time()
     await asyncio.gather(*(peer.averager.wait_until_committed(deadline_s=600) for peer in peers))
     assert all(peer.averager.states()[0].version == version + 1 for peer in peers)

@@ -145,11 +145,12 @@ class LoopParticipant(BaseParticipant):
         }
         weights = LocalWeights(tensors.fragments, tensors.parameters, states, valid)
         self.restore(weights, spare_disk=0, retention=FULL_RETENTION)
-        assert self.averager is not None
+        assert self.averager is not None and self.schedule is not None
         self.rounds = self.outcome = self.averager
+        self._schedule = self.schedule
         self.try_checkpoint()  # the initial weights may be on no other disk
         self._begin_training(self.meter)
-        self.rounds.context.watch_writes(self._before_write)
+        self.rounds.context.watch_writes(self)
         tensors.write_model()
         self.evidence.note_position(self.trained_steps(), tolerance=self.run.averaging.tokens_per_round)
         self.start_averaging()
@@ -214,7 +215,7 @@ class LoopParticipant(BaseParticipant):
     def _scaled_rate(self) -> Iterator[None]:
         """Several peers take longer steps (averaging/state/scaling.py), and the owner may change the rate. The first
         steps of a new optimizer on trained weights are shorter, while it estimates its moments."""
-        factor = self.rounds.learning_rate() / self.run.train.learning_rate
+        factor = self._schedule.learning_rate() / self.run.train.learning_rate
         if self._steps_since_restart is not None:
             self._steps_since_restart += 1
             factor *= ramp(self._steps_since_restart, self.run.train.ramp_steps)
@@ -280,7 +281,8 @@ class LoopParticipant(BaseParticipant):
         self.local.save()
         self.evidence.save(self.trained_steps())
 
-    def _before_write(self, fragment: int) -> None:
+    def before_write(self, fragment: int) -> None:
+        """Remember the weights before a round changes them, so that their copies can follow."""
         self._copies = self._copies or WeightCopies(self._optimizer)
 
     def trained_steps(self) -> int:

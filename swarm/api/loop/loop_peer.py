@@ -320,8 +320,7 @@ class LoopPeer:
             self.finish()
 
     def _must_wait(self) -> bool:
-        rounds = self.participant.rounds
-        return (rounds.awaits_round() or not rounds.may_train()) and not self._must_leave()
+        return not self.participant.rounds.gate.may_read() and not self._must_leave()
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""
@@ -337,7 +336,7 @@ class LoopPeer:
         try:
             participant.discard_if_diverged()
             if wait:
-                participant.rounds.leaving = True  # its last steps go into a round now
+                participant.rounds.begin_leaving()  # its last steps go into a round now
                 participant.wait_while(self._waits_for_others, timeout_s=math.inf)
             participant.stop_and_save()
             self._is_saved = participant.is_saved

@@ -9,10 +9,11 @@ import contextlib
 import logging
 import math
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from swarm.averaging.catch_up.state_sync import Synchronizer
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
@@ -34,20 +35,19 @@ log = logging.getLogger(__name__)
 
 
 class AmendmentExchange:
-    """Spreads the owner's amendments between peers. On the network's event loop. `states()` are those that this peer
-    holds."""
+    """Spreads the owner's amendments between peers. It runs on the network's event loop."""
 
-    def __init__(
-        self, context: RoundContext, synchronizer: Synchronizer, states: Callable[[], Iterable[GlobalState]]
-    ) -> None:
+    def __init__(self, context: RoundContext, synchronizer: Synchronizer, holdings: Holdings) -> None:
         self._synchronizer = synchronizer
-        self._context, self._known, self._states = context, context.amendments, states
+        self._context = context
+        self._known = context.amendments
+        self._holdings = holdings
         self._is_amendable = context.run.access is not None
         self._told: dict[str, int] = {}
         """living peer -> number of the amendment that it has, or that is on its way there"""
         self._fetch_at: dict[int, float] = {}
         """fragment -> when its earlier state is asked for again"""
-        self._known.fetch = self._download
+        self._known.download_with(self)
         if self._is_amendable:
             context.endpoint.register_handler("amendment", self._on_amendment, rate=AMENDMENT_CALLS)
 
@@ -70,9 +70,8 @@ class AmendmentExchange:
         for peer_id in self._told:
             if told.get(peer_id) != number:
                 self._context.spawn(self._exchange(peer_id))
-        states = [state for state in self._states() if not _is_long_in_force(number, state)]
-        for fragment in self._known.earlier_states.keys() - {state.fragment for state in states}:
-            del self._known.earlier_states[fragment]
+        states = [state for state in self._holdings.followed_states() if not _is_long_in_force(number, state)]
+        self._known.forget_earlier_states(keep={state.fragment for state in states})
         # Peers begin with different fragments, so that they can pass them on to each other.
         random.Random(self._context.keypair.peer_id).shuffle(states)
         for state in states:
@@ -116,7 +115,8 @@ class AmendmentExchange:
         finally:
             self._fetch_at[state.fragment] = asyncio.get_running_loop().time() + FETCH_AGAIN_S
 
-    async def _download(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
+    async def download(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
+        """Download the state of a rollback, as `StateDownloader` describes."""
         others = [peer_id for peer_id in dict.fromkeys(donors) if peer_id not in ("", self._context.keypair.peer_id)]
         try:
             return await self._synchronizer.fetch_earlier(like, digest, others[:MAX_STATE_DONORS])

@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.latecomers import NOTICE_S, CatchUpNotice
 from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
+from swarm.averaging.gate import Reason
 from swarm.averaging.state.global_state import in_chunks
 from swarm.errors import NetworkError
 from swarm.events import Activity, Warning
@@ -109,10 +111,13 @@ class Lag:
 
 
 class Backlog:
-    def __init__(self, context: RoundContext) -> None:
+    """Tracks this peer's transfers, and holds the gate while it is behind."""
+
+    def __init__(self, context: RoundContext, holdings: Holdings) -> None:
         self.text = ""
         """The bytes and the time left; empty unless a long transfer is under way. Any thread may read it"""
         self._context = context
+        self._holdings = holdings
         self._lags: dict[tuple[int, bool], Lag] = {}
         """By the fragment, and whether it is held"""
         self._outlook = Outlook(context)
@@ -127,6 +132,11 @@ class Backlog:
     def behind(self) -> list[int]:
         """The fragments in which this peer is behind. Any thread may call it."""
         return [lag.shape.fragment for lag in list(self._lags.values()) if lag.is_behind]
+
+    def update_gate(self) -> None:
+        """Hold the gate while this peer is behind in a fragment that it serves. Call it whenever those change."""
+        is_behind = any(index in self._holdings.served() for index in self.behind())
+        self._context.gate.hold_if(is_behind, Reason.BEHIND, f"for {self.text or 'the newest weights'}")
 
     @contextlib.contextmanager
     def track(self, target: CommitApplier | StateShape) -> Iterator[Lag]:
@@ -154,6 +164,7 @@ class Backlog:
         lag.state_bytes = 0
 
     def _end(self, lag: Lag) -> None:
+        self.update_gate()
         if lag.is_long:
             self._send_notices()
         if not self._lags and self._reporting is not None:
@@ -171,6 +182,7 @@ class Backlog:
                 continue
             for lag in long:
                 self._step_out(lag)
+            self.update_gate()
             self._send_notices()
             held = [lag for lag in long if lag.applier is not None]
             left = {lag.shape.fragment: lag.state_bytes + lag.result_bytes for lag in held or long}
@@ -197,6 +209,7 @@ class Backlog:
         if self.is_joining and text != self.text:
             self._context.emit(Activity("waiting", f"for {text}") if text else Activity("starting"))
         self.text = text
+        self.update_gate()
 
     def _send_notices(self) -> None:
         long = [lag for lag in self._lags.values() if lag.is_long]

@@ -3,11 +3,12 @@ stays in the shorter one."""
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import Reconciliation
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
 from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
@@ -38,10 +39,10 @@ class Departures:
 
     `keep` is None if this peer has no disk."""
 
-    def __init__(
-        self, context: RoundContext, appliers: Callable[[], Iterable[CommitApplier]], keep: KeepHistory | None
-    ) -> None:
-        self._context, self._appliers, self.keep = context, appliers, keep
+    def __init__(self, context: RoundContext, holdings: Holdings, keep: KeepHistory | None) -> None:
+        self._context = context
+        self._holdings = holdings
+        self.keep = keep
         self._lock = asyncio.Lock()
         self._kept: dict[int, tuple[int, str]] = {}
         """fragment -> (version, digest) in the copy that was written last"""
@@ -59,7 +60,8 @@ class Departures:
             if self.keep is None or not tokens or not applier.start_is_valid or self._is_kept(applier, found):
                 return
             states = sorted(
-                (one.ledger.state for one in self._appliers() if one.start_is_valid), key=lambda state: state.fragment
+                (one.ledger.state for one in self._holdings.appliers() if one.start_is_valid),
+                key=lambda state: state.fragment,
             )
             try:
                 path = await asyncio.to_thread(self.keep, states, tokens)

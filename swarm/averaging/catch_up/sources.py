@@ -6,11 +6,10 @@ The peer with most tokens is asked for its newest tip, because the one in its st
 import asyncio
 import statistics
 from collections import Counter
-from collections.abc import Callable, Iterable
 
 from swarm.averaging.catch_up.download import Offer, StateShape, ask_offer
 from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
-from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
@@ -19,9 +18,9 @@ from swarm.network.wire.records import Tip
 
 
 class Sources:
-    def __init__(self, context: RoundContext, appliers: Callable[[], Iterable[CommitApplier]]) -> None:
+    def __init__(self, context: RoundContext, holdings: Holdings) -> None:
         self._context = context
-        self._appliers = appliers
+        self._holdings = holdings
         self.has_strangers = not context.run.is_private
         """False if all peers were invited, and are therefore believed"""
         self.attested_by_one = False
@@ -65,7 +64,7 @@ class Sources:
         return {peer_id: tip for peer_id, tip in tips.items() if tip.tokens <= middle}
 
     def known_tips(self, tips: dict[str, Tip]) -> dict[str, Tip]:
-        appliers = list(self._appliers())
+        appliers = self._holdings.appliers()
         # A peer that has moved lacks the fragments that name its earlier colleagues.
         known = {*self._context.trusted, *self._context.colleagues}
         return {
@@ -85,7 +84,9 @@ class Sources:
 
     def _depends_on_strangers(self, index: int, tips: dict[str, Tip]) -> bool:
         """Only peers that this one does not know hold the fragment, and it has no history to hold them against."""
-        has_history = any(applier.fragment == index and applier.ledger.state.version for applier in self._appliers())
+        has_history = any(
+            applier.fragment == index and applier.ledger.state.version for applier in self._holdings.appliers()
+        )
         began_run = self._context.keypair.peer_id in self._context.trusted
         return bool(tips) and not (has_history or began_run or self.known_tips(tips))
 

@@ -8,7 +8,7 @@ import logging
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 
@@ -23,6 +23,7 @@ from swarm.averaging.catch_up.tips import AttestedTip
 from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer, repair_file
 from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import Reconciliation
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.errors import NetworkError, StateError
@@ -37,20 +38,19 @@ log = logging.getLogger(__name__)
 
 
 class Synchronizer:
-    """Brings the fragments of this peer to the newest version that the swarm has.
-
-    `appliers`: one for each fragment that this peer holds at the time of the call."""
+    """Brings the fragments of this peer to the newest version that the swarm has."""
 
     def __init__(
         self,
         context: RoundContext,
-        appliers: Callable[[], Iterable[CommitApplier]],
+        holdings: Holdings,
         keep_left_history: KeepHistory | None = None,
     ) -> None:
-        self._context, self._appliers = context, appliers
-        self.sources = Sources(context, appliers)
-        self.departures = Departures(context, appliers, keep_left_history)
-        self.backlog = Backlog(context)
+        self._context = context
+        self._holdings = holdings
+        self.sources = Sources(context, holdings)
+        self.departures = Departures(context, holdings, keep_left_history)
+        self.backlog = Backlog(context, holdings)
         self.replayer = Replayer(self.backlog)
         self._doubted_at: dict[int, float] = {}
         """fragment -> when a comparison with a contributor's history last failed because a peer did not answer"""
@@ -107,7 +107,7 @@ class Synchronizer:
 
     async def on_checkpoint(self, versions: Mapping[int, int]) -> None:
         """Record that these versions of the fragments have been saved, and discard their downloads."""
-        for applier in self._appliers():
+        for applier in self._holdings.appliers():
             if versions.get(applier.fragment, -1) >= self.unsaved.get(applier.fragment, math.inf):
                 del self.unsaved[applier.fragment]
                 await self.discard_download(StateShape.of(applier.ledger.state))
@@ -358,7 +358,7 @@ class Synchronizer:
         if is_large(shape) and statistics.median_low(versions or [0]) > like.version + 1:
             raise StateError("this peer catches up first, since the newest state may be rolled back already")
         offer = (await StateDownload.begin(context.endpoint, shape, digest, donors)).offer
-        applier = next((one for one in self._appliers() if one.fragment == like.fragment), None)
+        applier = next((one for one in self._holdings.appliers() if one.fragment == like.fragment), None)
         is_nested = any(self._moving[shape.fragment])  # a replay within a download may have the slot already
         with self._transferring(shape.fragment), self.backlog.track(applier or shape) as lag, ExitStack() as slot:
             if not is_nested:

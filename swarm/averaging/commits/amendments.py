@@ -2,8 +2,9 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from typing import Protocol
 
 from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.state.contributor_history import with_votes_of
@@ -12,12 +13,10 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 
-FetchState = Callable[[GlobalState, str, Sequence[str]], Awaitable[GlobalState]]
-"""(any state of the fragment, digest of the wanted one, peers to ask) -> that state. Raises NetworkError"""
 
-
-async def _no_state(like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
-    raise PeerRefused("this peer downloads no states")
+class StateDownloader(Protocol):
+    async def download(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
+        """Return the state with this digest, of the same fragment as `like`. Raises NetworkError."""
 
 
 class KnownAmendments:
@@ -28,9 +27,21 @@ class KnownAmendments:
         self.newest: Amendment | None = None
         self.earlier_states: dict[int, GlobalState] = {}
         """fragment -> the state to which a rollback returns; this peer serves it to others"""
-        self.fetch: FetchState = _no_state
-        """set by the averager, since downloads depend on this package"""
+        self._downloader: StateDownloader | None = None
         self._fetching = defaultdict[int, asyncio.Lock](asyncio.Lock)
+
+    def download_with(self, downloader: StateDownloader) -> None:
+        """Get missing earlier states from this downloader. Without one, commits that need them are refused."""
+        self._downloader = downloader
+
+    def add_earlier_states(self, states: Iterable[GlobalState]) -> None:
+        """Keep states to which a rollback returns, as when they were found in a checkpoint."""
+        self.earlier_states.update({state.fragment: state for state in states})
+
+    def forget_earlier_states(self, *, keep: Collection[int]) -> None:
+        """Free the earlier states of all fragments except these."""
+        for fragment in self.earlier_states.keys() - keep:
+            del self.earlier_states[fragment]
 
     def take(self, amendment: Amendment) -> bool:
         """Keep an amendment if it is newer than all known ones. Raises BadMessage if it is newer and not valid."""
@@ -79,7 +90,10 @@ class KnownAmendments:
         async with self._fetching[state.fragment]:  # the commit often arrives during the download
             held = self.earlier_states.get(state.fragment)
             if held is None or held.digest != digest:
-                held = self.earlier_states[state.fragment] = await self.fetch(state, digest, donors)
+                if self._downloader is None:
+                    raise PeerRefused("this peer downloads no states")
+                held = await self._downloader.download(state, digest, donors)
+                self.earlier_states[state.fragment] = held
         return held
 
 

@@ -71,6 +71,7 @@ class CommitApplier:
         history: CommitHistory | None = None,
         start_is_valid: bool = True,
         is_large: bool = False,
+        model_rank: ModelRank | None = None,
         gets_results_pushed: Callable[[str], bool] = lambda proposal_id: False,
         seconds_in: Callable[[str], float | None] = lambda proposal_id: None,
         on_applied: Callable[[Commit, GlobalState], None] = lambda commit, base: None,
@@ -106,7 +107,7 @@ class CommitApplier:
         """hash of a commit whose results no peer had, and when that was"""
         self._amended = NO_CHANGES, context.run
         self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
-        self._model_rank = ModelRank(context)
+        self._model_rank = model_rank
         self._drift_age = DriftAge(ledger)
         self._lock = asyncio.Lock()
 
@@ -424,7 +425,7 @@ class CommitApplier:
     def prefers_history(self, other: Manifest, found: Reconciliation) -> bool:
         """Whether this peer leaves its history for the one that leads to `other`. `found`: how they are related."""
         view = self.voters.view_of(self.history, self.ledger.state, other, found)
-        if self.is_large:
+        if self.is_large and self._model_rank is not None:
             view = replace(view, is_model_outranked=self._model_rank.is_outranked(view))
         decision = fork_choice.choose(view)
         log.info(

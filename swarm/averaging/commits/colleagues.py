@@ -4,7 +4,8 @@ After a long split a peer follows only a side on which it knows somebody (long_f
 old, or the run's start, so the list is kept apart from it and saved as soon as it grows.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
 
 from swarm.averaging.decisions import standing
 from swarm.config import RunConfig
@@ -16,7 +17,8 @@ class Colleagues:
     def __init__(self) -> None:
         self._peers: dict[str, None] = {}
         """the most recent contributor last"""
-        self.on_new: Callable[[], None] = lambda: None
+        self.has_grown = asyncio.Event()
+        """It is set whenever a peer is added. Whoever saves the list clears it."""
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._peers)
@@ -26,7 +28,7 @@ class Colleagues:
         is_new = not added.keys() <= self._peers.keys()
         self._peers = dict.fromkeys([*(p for p in self._peers if p not in added), *added][-MAX_COLLEAGUES:])
         if is_new:
-            self.on_new()
+            self.has_grown.set()
 
     def add_contributors(self, run: RunConfig, tokens: Mapping[str, int]) -> None:
         """Add those peers whose `tokens` are substantial."""

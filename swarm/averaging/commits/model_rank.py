@@ -5,16 +5,24 @@ invited peers, and for large fragments, whose rounds are much rarer than heartbe
 """
 
 from collections.abc import Set
+from typing import Protocol
 
 from swarm.averaging.commits.fork_choice import ForkView
 from swarm.averaging.context import RoundContext
+from swarm.network.wire.records import Tip
+
+
+class OwnModel(Protocol):
+    def tips(self) -> list[Tip | None]:
+        """Return the tips of all fragments, as in this peer's status."""
 
 
 class ModelRank:
     """Ranks the histories of one fragment by the tokens of the whole model."""
 
-    def __init__(self, context: RoundContext) -> None:
+    def __init__(self, context: RoundContext, own: OwnModel) -> None:
         self._context = context
+        self._own = own
         self._lost: tuple[str, Set[str]] = "", frozenset()
         """This peer's digest and the other side. The verdict must hold while the fragments switch one by one"""
 
@@ -25,7 +33,7 @@ class ModelRank:
         if not context.run.is_private or context.run.averaging.method.is_exact or not sides.there:
             return None
         models = {peer_id: status.tips for peer_id, status in context.directory.alive().items()}
-        models[context.keypair.peer_id] = context.own_tips()
+        models[context.keypair.peer_id] = self._own.tips()
         ranks = {}
         for peer_id in sides.here | sides.there:
             tokens = [tip.tokens for tip in models.get(peer_id, ()) if tip is not None]

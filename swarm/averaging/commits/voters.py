@@ -76,7 +76,7 @@ class Voters:
         if was_asleep:
             self._asleep_until = now + ABSTAIN_S
         is_alone = not any(map(self._follows_rounds, self._context.directory.alive().values()))
-        if is_alone or self._context.awaited_company:
+        if is_alone or self._context.is_returning:
             self._away_until = now + ABSTAIN_S
 
     def on_history_switched(self) -> None:
@@ -172,7 +172,7 @@ class Voters:
             ours = {self._me, *here}.union(*(commit.signers for number in versions if (commit := own.commit(number))))
         is_rebuilt = common is None and state.tokens > 0 and not state.contributor_history
         # A returning peer has trained nothing yet, so it chooses as it would have if that peer had been there first.
-        is_joining = self.is_newcomer or (bool(self._context.awaited_company) and found.is_vouched_for)
+        is_joining = self.is_newcomer or (self._context.is_returning and found.is_vouched_for)
         changes = self._context.amendments.newest_changes([state])
         return ForkView(
             own=self._branch(Manifest.of(state), changes, ours),

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.commits.messages import (
     BUSY_REASON,
     Commit,
@@ -78,12 +79,15 @@ class Member:
         self,
         context: RoundContext,
         applier: CommitApplier,
+        holdings: Holdings,
         *,
         on_joined: Callable[[str], None],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
         usual_push_s: Callable[[], float],
     ) -> None:
-        self._context, self._applier = context, applier
+        self._context = context
+        self._applier = applier
+        self._holdings = holdings
         self._fragment, self._me = applier.fragment, context.keypair.peer_id
         self._layout: FragmentLayout = applier.layout
         self.reducer = PartReducer(context, applier, is_current=self._is_current, on_result=self._has_result)
@@ -111,13 +115,13 @@ class Member:
         self._context.amendments.check_proposal(proposal, state)
         if self._is_final(proposal):
             return "the run is complete"
-        if self._context.awaited_company:  # its signature could outvote commits that it lacks
+        if self._context.is_returning:  # its signature could outvote commits that it lacks
             return "this peer waits for a newer model"
         if proposal.opener != self._me:
             reason = self._distrusts(proposal)
             if reason is not None:
                 return reason
-        if proposal.opener != self._me and not self._context.has_room_for(self._fragment):
+        if proposal.opener != self._me and not self._holdings.has_room_for(self._fragment):
             return f"{BUSY_REASON} with the round of another fragment: no memory for both"
         current = self.proposal
         if current is not None and self.in_round() and self._goes_first(current, proposal):
@@ -285,8 +289,7 @@ class Member:
         try:
             at_boundary = ledger.contributes_at_boundary
             contribution = await self._compute(partial(self._offer_drift, current), at_boundary=at_boundary)
-            if self._context.note_contribution is not None:
-                await self._context.note_contribution(self._fragment, contribution.record())
+            await self._context.note_contribution(self._fragment, contribution)
 
             # Some parts are encoded while those before them are on their way.
             run, keep = self._applier.run, self._context.states.lasting.keep

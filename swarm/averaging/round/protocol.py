@@ -20,6 +20,7 @@ for a few rounds (averaging/lead.py).
 """
 
 from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal
 from swarm.averaging.context import RoundContext
 from swarm.averaging.round.member import Member
@@ -37,10 +38,11 @@ SLOW_ROUND_FACTOR = 2.0
 class FragmentRounds:
     """The rounds of one fragment at one peer: it is a member of all, opens some, and reduces parts in most."""
 
-    def __init__(self, context: RoundContext, applier: CommitApplier) -> None:
+    def __init__(self, context: RoundContext, applier: CommitApplier, holdings: Holdings) -> None:
         self.member = Member(
             context,
             applier,
+            holdings,
             on_joined=lambda proposal_id: self.opener.yield_to(proposal_id),
             on_result=self._on_result,
             usual_push_s=lambda: self.opener.deadlines.push_s(),
@@ -51,8 +53,14 @@ class FragmentRounds:
         self._me, self._min_round_s = context.keypair.peer_id, context.run.averaging.min_round_s
         self._known = applier.known
         self._measured_id = ""
+        self.is_opening = False
+        """Whether the scheduler has begun a round that this peer opens, and that has not ended yet."""
         self.last_round_s = 0.0
         """How long this peer was in the round of the newest commit"""
+
+    def is_in_round(self) -> bool:
+        """Return whether this peer is the opener or a member of a round."""
+        return self.is_opening or self.member.in_round()
 
     def poll(self) -> None:
         """Look for a busy line if the current round is slow. Every member does, since any may open the next one."""

@@ -13,14 +13,19 @@ trainers of that roster do not keep going, as in a pipeline whose stages overlap
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import get_args
 
+from swarm.averaging.catch_up.backlog import Backlog
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
+from swarm.averaging.decisions import finality
+from swarm.averaging.gate import Reason
 from swarm.averaging.round.admission import CHALLENGER_ODDS, MAX_VERSIONS_BEHIND, awake, is_challenger, winning_ticket
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.seats.surplus import SurplusWatch
 from swarm.averaging.seats.view import RosterView
+from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.state.roster import is_owner
 from swarm.network.wire.records import DORMANT_DUTIES, Duty, Status
 
@@ -30,26 +35,29 @@ LINKING_S = 30.0
 HAND_IN_ROUNDS = 4
 """A peer without a seat follows this many rounds to hand in its drift. What is left then waits for its next seat"""
 
+DUTY_TEXTS = {
+    "following": "it follows the rounds, checks them, and measures the model",
+    "applying": "this one was selected, and takes the next free seat",
+    "waiting": "this one is idle until it is selected",
+}
+
 _Views = Mapping[RosterWatch, RosterView]
 
 log = logging.getLogger(__name__)
 
 
 class Standby:
-    """One for each peer, on the network's event loop. Any thread may read `duty`, `notices` and `tokens`.
+    """Decides this peer's duty, and holds the gate unless that is to train.
 
-    `watches`: of the fragments held, in their order. `on_change` is called when `duty` changes."""
+    It runs on the network's event loop. Any thread may read `duty`, `notices` and `tokens`."""
 
-    def __init__(
-        self,
-        context: RoundContext,
-        watches: Callable[[], list[RosterWatch]],
-        *,
-        total_tokens: Callable[[], int],
-        on_change: Callable[[], None],
-    ) -> None:
-        self._context, self._watches, self._me = context, watches, context.keypair.peer_id
-        self._total_tokens, self._on_change = total_tokens, on_change
+    def __init__(self, context: RoundContext, holdings: Holdings, backlog: Backlog, spares: SpareKeeper | None) -> None:
+        self._context = context
+        self._holdings = holdings
+        self._backlog = backlog
+        self._spares = spares
+        self._me = context.keypair.peer_id
+        self._watches: dict[int, RosterWatch] = {}
         self.duty: Duty = "training"
         self.surplus = SurplusWatch(context)
         self.notices: list[int] = []
@@ -60,6 +68,13 @@ class Standby:
         self._limits_links = False
         self._trained_until = -math.inf
         """the newest version of its first fragment at which this peer trained"""
+
+    def add_watch(self, watch: RosterWatch) -> None:
+        """Heed the roster of a fragment that this peer has begun to serve."""
+        self._watches[watch.fragment] = watch
+
+    def remove_watch(self, fragment: int) -> None:
+        del self._watches[fragment]
 
     def is_dormant(self) -> bool:
         return self.duty in DORMANT_DUTIES
@@ -76,13 +91,14 @@ class Standby:
         self._looked_at = now = asyncio.get_running_loop().time()
         if self._context.run.averaging.method.is_exact:
             return
-        statuses, watches = self._context.directory.alive(), self._watches()
+        statuses = self._context.directory.alive()
+        watches = [self._watches[index] for index in sorted(self._watches)]
         for watch in watches:
             watch.update_from_state(now)
             watch.fetch_newer_notice(statuses, now, duty=self.duty)
         views = {watch: watch.view for watch in watches if watch.view is not None}
         rosters = {watch.fragment: view.roster for watch, view in views.items() if not view.is_dissolved}
-        self._context.rosters = {watch.fragment: rosters.get(watch.fragment) for watch in watches}
+        self._context.record_rosters({watch.fragment: rosters.get(watch.fragment) for watch in watches})
         versions = {watch.fragment: watch.notice.version for watch in watches if watch.notice is not None}
         self.notices = [versions.get(index, 0) for index in range(self._context.run.fragments)] if versions else []
         before = self.duty
@@ -95,9 +111,41 @@ class Standby:
             self.tokens = self.surplus.swarm_tokens(statuses) if self.duty == "surplus" else 0
         if self.duty == "training" and watches:
             self._trained_until = watches[0].applier.ledger.state.version
+        self._holdings.follow_rounds(not self.is_dormant())
+        self._update_gate()
         self._link(views, statuses, now)
         if self.duty != before:
-            self._on_change()
+            self.start_or_pause_spares()
+
+    def start_or_pause_spares(self) -> None:
+        """Renew spare copies unless this peer is dormant. Thousands of such peers would fill the lines of the seats."""
+        if self._spares is None:
+            return
+        if self.is_dormant():
+            self._spares.pause()
+        else:
+            self._spares.start()
+
+    def _update_gate(self) -> None:
+        if self.duty == "training":
+            self._context.gate.release(Reason.NO_SEAT)
+        else:
+            self._context.gate.hold(Reason.NO_SEAT, self._describe_wait())
+
+    def _describe_wait(self) -> str:
+        if self.surplus.is_returning:
+            return f"for {self._backlog.text or 'the newest weights, to train again'}"
+        if self.surplus.stands_by:
+            return f"for a trainer to leave, or for the finished model: {self.surplus.reason}"
+        seats = self._context.run.averaging.seats
+        why = f"{seats} peers train at a time"
+        if any(roster and roster.by_speed for roster in self._context.rosters.values()):
+            why = f"the {seats} fastest peers train, and one that is twice as fast as the slowest gets a trial"
+        return f"for a seat: {why}; {DUTY_TEXTS[self.duty]}"
+
+    def _total_tokens(self) -> int:
+        changes = self._context.amendments.newest_changes(self._holdings.states())
+        return finality.total_tokens(self._context.run, changes)
 
     def _decide(self, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
         first = next((view for view in views.values() if not view.is_dissolved), None)

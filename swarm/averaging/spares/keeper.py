@@ -17,7 +17,6 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
 
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.replay import replay_commits
@@ -25,6 +24,7 @@ from swarm.averaging.catch_up.replayer import is_large
 from swarm.averaging.catch_up.state_sync import Synchronizer
 from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.history import CommitHistory
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.assignment import SPARES, SpareCandidate, assign
 from swarm.averaging.spares.serving import SpareCopies, Store
@@ -36,7 +36,6 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.errors import HomeError, NetworkError, StateError
 from swarm.events import Warning
 from swarm.host.hardware.write_budget import WriteBudget
-from swarm.host.spool import MemorySpool
 from swarm.network.wire.records import Status, Tip
 from swarm.units import format_bytes
 
@@ -60,14 +59,10 @@ OpenStart = Callable[[int], GlobalState | None]
 """Reads version 0 of a fragment without other peers, if that is possible. It may take long"""
 
 
-async def _run_now[T](function: Callable[[], T]) -> T:
-    return function()
-
-
 class SpareKeeper:
-    """One for each peer, on the network's event loop; files are read and written in other threads.
+    """Renews a peer's spare copies. It runs on the network's event loop, and reads and writes files in other threads.
 
-    `layouts`: of all fragments of the run; `held`: those that this peer holds or is about to hold."""
+    `layouts` has all fragments of the run."""
 
     def __init__(
         self,
@@ -75,10 +70,14 @@ class SpareKeeper:
         store: Store,
         layouts: Mapping[int, FragmentLayout],
         synchronizer: Synchronizer,
-        held: Callable[[], Collection[int]],
+        held: Holdings,
         open_start: OpenStart | None = None,
     ) -> None:
-        self._context, self._store, self._layouts, self._held = context, store, layouts, held
+        self._context = context
+        self._store = store
+        self._layouts = layouts
+        self._held = held
+        self._polling: asyncio.Task[None] | None = None
         self._synchronizer = synchronizer
         self._open_start = open_start
         self.copies = SpareCopies(store, held)
@@ -86,16 +85,7 @@ class SpareKeeper:
         """whether to copy every fragment, and not only the assigned ones"""
         self.kept_from_start: set[int] = set()
         """The fragments that this peer has copied as soon as it could, ever since their first commit"""
-        self._quiet = replace(
-            context,
-            emit=lambda event: None,
-            at_boundary=_run_now,
-            spool=MemorySpool(is_full=True),
-            retention=context.retention.in_memory(),
-        )
-        """for commits that a copy follows: they are no events of this peer, and do not involve its training thread"""
-        self._quiet.results, self._quiet.applying = context.results, context.applying  # shared with the peer's rounds
-        self._quiet.windows = context.windows
+        self._quiet = context.for_spare_copies()
         self._num_buffers = outer_step.num_buffers(context.run)
         self._not_before: dict[int, float] = {}
         self._failed: set[int] = set()
@@ -107,6 +97,17 @@ class SpareKeeper:
         """peer id -> (what it holds and has room for, when its status last said so)"""
         self._assigned: tuple[dict[str, SpareCandidate], list[int]] = {}, []
         """the last input of `assign`, and the fragments that it gave to this peer"""
+
+    def start(self) -> None:
+        """Begin to renew the copies in the background, unless that has begun."""
+        if self._polling is None:
+            self._polling = self._context.spawn(self.poll_forever())
+
+    def pause(self) -> None:
+        """Renew no copies until the next `start`."""
+        if self._polling is not None:
+            self._polling.cancel()
+            self._polling = None
 
     async def poll_forever(self) -> None:
         self._context.directory.subscribe(on_ended=self._on_ended)
@@ -140,7 +141,7 @@ class SpareKeeper:
         self.copies.is_disk_full = now < self._full_until
         wanted = await self._wanted()
         self._note_kept(wanted, now)
-        vacant = self._store.tips().keys() - self._held_elsewhere() - set(self._held())
+        vacant = self._store.tips().keys() - self._held_elsewhere() - set(self._held)
         for index in sorted({*wanted, *vacant}, key=lambda index: (len(self._copies(index)), index)):
             if self._is_due(index, now) and await self._make_room(index, wanted):
                 await self._renew(index, self._budget, sum(map(self._store.size_bytes, wanted)))
@@ -151,7 +152,7 @@ class SpareKeeper:
                 await self.copies.drop(index)
 
     def _is_run_young(self) -> bool:
-        tips = self._context.own_tips()
+        tips = self._held.tips()
         return None in tips and all(tip is None or tip.version < YOUNG_VERSIONS for tip in tips)
 
     def _note_kept(self, wanted: Collection[int], now: float) -> None:
@@ -179,7 +180,7 @@ class SpareKeeper:
             self._candidates[peer_id] = SpareCandidate(frozenset(status.held()), room), now
         self._candidates = {p: (peer, at) for p, (peer, at) in self._candidates.items() if now - at < GONE_S}
         peers = {p: peer for p, (peer, _) in self._candidates.items()}
-        peers[self._context.keypair.peer_id] = SpareCandidate(frozenset(self._held()), self.copies.room_bytes)
+        peers[self._context.keypair.peer_id] = SpareCandidate(frozenset(self._held), self.copies.room_bytes)
         return peers
 
     def _is_due(self, index: int, now: float) -> bool:
@@ -224,7 +225,7 @@ class SpareKeeper:
                 self.copies.is_disk_full = True
                 what = f"a spare copy of fragment {index} ({format_bytes(self._store.size_bytes(index))})"
                 self._context.emit(Warning(f"{what} was not written; training continues: {error.summary}"))
-            if index not in self._held():
+            if index not in self._held:
                 await self._synchronizer.discard_download(self._shape(index))
         except (NetworkError, StateError) as error:
             log.info("spare copy of fragment %d: %s", index, error)

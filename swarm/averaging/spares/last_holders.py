@@ -8,12 +8,14 @@ met the holder.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
+from swarm.averaging.gate import Reason
 from swarm.averaging.spares.keeper import YOUNG_VERSIONS, SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.global_state import GlobalState
@@ -44,20 +46,18 @@ UNKNOWN_HOLDER = Holder("", "their last holder")
 
 
 class LastHolders:
-    """Remembers the last holder of each fragment, and announces vacancies. It runs on the network's event loop.
-
-    `states` returns those of the fragments that this peer holds, or joins with."""
+    """Remembers the last holder of each fragment, and announces vacancies. It runs on the network's event loop."""
 
     def __init__(
         self,
         context: RoundContext,
         specs: Sequence[FragmentSpec],
-        states: Callable[[], list[GlobalState]],
+        holdings: Holdings,
         keeper: SpareKeeper | None,
     ) -> None:
         self._context = context
         self._specs = specs
-        self._states = states
+        self._holdings = holdings
         self._keeper = keeper
         self.known: dict[int, Holder] = {}
         """The last holder of each fragment that this peer does not hold"""
@@ -69,9 +69,12 @@ class LastHolders:
         """When this peer noticed the vacancy of each fragment that it does not hold"""
         self.awaited: dict[int, Holder] = {}
         """The fragments for whose last holder the swarm waits"""
-        self.must_pause = False
-        """Whether one of these has a live holder with unusable weights, so that training could go on but must not"""
         self._others_tokens: dict[int, int] = {}
+
+    def resume(self, known: Mapping[int, Holder], *, rebuilds: bool = False) -> None:
+        """Begin with the holders that an earlier process has stored. `rebuilds` is the option `--rebuild`."""
+        self.known = dict(known)
+        self.rebuilds = rebuilds
 
     async def poll_forever(self) -> None:
         self._context.directory.subscribe(on_status=self._on_status)
@@ -86,9 +89,9 @@ class LastHolders:
 
     def poll(self) -> None:
         statuses = {peer_id: one for peer_id, one in self._context.directory.alive().items() if not one.is_dormant}
-        own = {state.fragment: state for state in self._states()}
+        own = {state.fragment: state for state in self._holdings.states()}
         before = self.describe()
-        if self._context.own_tips():
+        if self._holdings.tips():
             self._watch_others(own, statuses)
         else:
             self._check_own(own, statuses)
@@ -136,7 +139,9 @@ class LastHolders:
         self.vacancies = self._announce(vacant, own.values(), statuses)
         self.vacant_since = {index: self.vacant_since.get(index, asyncio.get_running_loop().time()) for index in vacant}
         self.awaited = {index: known[index] for index in unusable if not self._may_be_lost(index, statuses)}
-        self.must_pause = not held.isdisjoint(self.awaited)
+        # If one of these has a live holder with unusable weights, training could go on, but must not.
+        must_pause = not held.isdisjoint(self.awaited)
+        self._context.gate.hold_if(must_pause, Reason.LOST_LAYERS, f"for {self.describe()}")
 
     def _updated_holder(self, index: int, peer_id: str, status: Status) -> Holder:
         """What a holder has once left with stays on its disk, even if its next session ends with a crash."""

@@ -16,7 +16,7 @@ all the same, the state with more tokens wins, then the one with the lower diges
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
@@ -24,6 +24,7 @@ from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.state_sync import Synchronizer
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.last_holders import LastHolders
 from swarm.averaging.state import outer_step
@@ -42,8 +43,8 @@ log = logging.getLogger(__name__)
 class Rebuilder:
     """Rebuilds fragments that this peer is about to hold and that no peer has.
 
-    `fragments`, `layouts`: of the whole run; `own`: states of the fragments that this peer has at the time of the call;
-    `blocks_at`: name of the model's list of blocks, such as transformer.h."""
+    `fragments` and `layouts` describe the whole run. `blocks_at` returns the name of the model's list of blocks,
+    such as transformer.h."""
 
     def __init__(
         self,
@@ -52,12 +53,16 @@ class Rebuilder:
         fragments: Sequence[FragmentSpec],
         layouts: Mapping[int, FragmentLayout],
         holders: LastHolders,
+        holdings: Holdings,
         *,
-        own: Callable[[], Iterable[GlobalState]],
         blocks_at: Callable[[], str],
     ) -> None:
-        self._context, self._synchronizer, self._fragments = context, synchronizer, fragments
-        self._layouts, self._own, self._blocks_at = layouts, own, blocks_at
+        self._context = context
+        self._synchronizer = synchronizer
+        self._fragments = fragments
+        self._layouts = layouts
+        self._holdings = holdings
+        self._blocks_at = blocks_at
         self._holders = holders
         self.is_waiting = False
         """Whether `rebuild` waits for a holder"""
@@ -72,7 +77,7 @@ class Rebuilder:
             return False
         others = [tokens for other, tokens in self._others_tokens().items() if other != index]
         if not others and index in self._holders.known:  # this peer is the only one that is left
-            return any(state.tokens for state in self._own())
+            return any(state.tokens for state in self._holdings.states())
         return min(others, default=0) > 0
 
     async def rebuild(self, applier: CommitApplier) -> bool:
@@ -124,7 +129,7 @@ class Rebuilder:
         shown = ""
         self._holders.poll()
         while index in self._holders.awaited:
-            if not self._context.own_tips() and shown != self._holders.describe():
+            if not self._holdings.tips() and shown != self._holders.describe():
                 shown = self._holders.describe()
                 self._context.emit(Activity("waiting", f"for {shown}"))
             await asyncio.sleep(LOST_CHECK_S)
@@ -151,7 +156,7 @@ class Rebuilder:
 
     async def _state(self, index: int) -> GlobalState:
         """This peer's own state of a fragment, or a downloaded one."""
-        for own in self._own():
+        for own in self._holdings.states():
             if own.fragment == index and own.tokens:
                 return own
         shape = StateShape(index, self._layouts[index].numel, outer_step.num_buffers(self._context.run))
@@ -166,7 +171,7 @@ class Rebuilder:
 
     def _tokens(self) -> dict[int, int]:
         """Fragment -> tokens, for the fragments that any peer holds and has trained."""
-        own = {state.fragment: state.tokens for state in self._own()}
+        own = {state.fragment: state.tokens for state in self._holdings.states()}
         return {index: tokens for index, tokens in sorted((self._others_tokens() | own).items()) if tokens}
 
 

@@ -6,7 +6,7 @@ tip, and pass on the commits that the copy has followed.
 """
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Protocol
 
 from swarm.averaging.catch_up.donor import Donor
@@ -58,10 +58,11 @@ class _OpenCopy:
 class SpareCopies:
     """The spare copies of this peer, for the network's event loop: disk access runs in other threads.
 
-    `held`: fragments that this peer holds or is about to hold."""
+    `held` has the fragments that this peer holds or is about to hold. They may change."""
 
-    def __init__(self, store: Store, held: Callable[[], Collection[int]]) -> None:
-        self._store, self._held = store, held
+    def __init__(self, store: Store, held: Collection[int]) -> None:
+        self._store = store
+        self._held = held
         self._histories: dict[int, CommitHistory] = {}
         self._open: dict[int, _OpenCopy] = {}
         self._opening = asyncio.Lock()
@@ -78,7 +79,7 @@ class SpareCopies:
 
     def announced(self) -> list[Spare]:
         """The copies that this peer's status names."""
-        held = set(self._held())
+        held = set(self._held)
         tips = sorted(self._store.tips().items())
         return [Spare(fragment=index, tip=tip) for index, tip in tips if index not in held][:MAX_SPARES]
 

@@ -18,6 +18,7 @@ from swarm.peer.join.arrive import SwarmEntry
 from swarm.peer.phase import PeerPhase
 from swarm.train.boundary import Boundary
 from swarm.train.memory.memory_planner import HoldingPlan
+from swarm.train.schedule import TrainingSchedule
 from swarm.train.trainer import Trainer
 
 
@@ -40,6 +41,7 @@ class MeasuredPeer(TimedPeer, Protocol):
     entry: SwarmEntry
     boundary: Boundary
     averager: Averager | None
+    schedule: TrainingSchedule | None
 
     @property
     def phase(self) -> PeerPhase: ...

@@ -18,6 +18,7 @@ from swarm.checkpoint.scores.verdict import TOO_FEW_ROWS
 from swarm.events import Validation, Warning
 from swarm.home.run_store import RunStore
 from swarm.peer.health.recovery import RollbackChoice
+from swarm.train.schedule import TrainingSchedule
 
 CLEAR_SHARE = 0.02
 """A loss that moves by less is neither harm nor a gain"""
@@ -58,8 +59,9 @@ def describe_harm(first: Validation, result: Validation) -> str:
 class RateWatch:
     """Lowers a default learning rate that harms the model. It runs on the network's event loop."""
 
-    def __init__(self, averager: Averager, store: RunStore) -> None:
+    def __init__(self, averager: Averager, schedule: TrainingSchedule, store: RunStore) -> None:
         self._averager = averager
+        self._schedule = schedule
         self._context = averager.context
         self._choice = RollbackChoice(averager, store)
         self._good: Validation | None = None
@@ -83,7 +85,7 @@ class RateWatch:
             await self._lower_for_all(harm)
         elif status is None or not status.held():
             self._is_over = True
-            self._averager.own_rate_cuts = self._averager.changes().rate_cuts + 1
+            self._schedule.cut_own_rate()
             self._say(harm, "The owner's peer does not train now, so this peer lowers its own rate to a third")
 
     def _is_watching(self, first: Validation, result: Validation) -> bool:

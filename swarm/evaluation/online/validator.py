@@ -136,8 +136,8 @@ class Validator:
         plan = peer.plan
         if peer.config.no_validation or plan is None:
             return
-        if peer.averager is not None and peer.run.train.default_rate is not None:
-            self._rate_watch = RateWatch(peer.averager, peer.entry.store)
+        if peer.averager and peer.schedule and peer.run.train.default_rate is not None:
+            self._rate_watch = RateWatch(peer.averager, peer.schedule, peer.entry.store)
         if plan.fragment_span != (0, peer.run.fragments):
             if isinstance(peer.trainer, Trainer) and not peer.trainer.is_whole_model:
                 self._in_stages = StageValidator(peer, peer.trainer, self._budget, self._rate_watch)

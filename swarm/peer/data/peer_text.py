@@ -136,7 +136,7 @@ class PeerText:
             )
             self._count_passes()
         if self.pacer is not None:  # when a step ends, a pipeline may have chosen another text for the next one
-            stream = CountedText(stream, self.pacer.count)
+            stream = CountedText(stream, self.pacer)
         self._declare_text()
         self.is_open = True
         self._name_hub_sources()

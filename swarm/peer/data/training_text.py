@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
@@ -130,16 +130,23 @@ def _restore_position(stream: TextStream, saved: dict[str, Any], warn: Callable[
         warn("the stored position does not fit this text, so a new pass over it begins, and some rows are repeated")
 
 
-class CountedText:
-    """Reports the tokens of each batch as it is drawn from a stream."""
+class TextChooser(Protocol):
+    def choose_text(self) -> None: ...
+    def count(self, tokens: int) -> None: ...
 
-    def __init__(self, stream: TextStream, count: Callable[[int], None]) -> None:
-        self._stream, self._count = stream, count
+
+class CountedText:
+    """Lets a pacer choose the text of each batch, and reports the batch's tokens as soon as it is drawn."""
+
+    def __init__(self, stream: TextStream, pacer: TextChooser) -> None:
+        self._stream = stream
+        self._pacer = pacer
         self.may_wait = stream.may_wait
 
     def next_batch(self, num_sequences: int) -> Batch:
+        self._pacer.choose_text()
         batch = self._stream.next_batch(num_sequences)
-        self._count(batch.numel())
+        self._pacer.count(batch.numel())
         return batch
 
     def state(self) -> dict[str, Any]:

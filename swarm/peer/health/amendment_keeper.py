@@ -65,7 +65,7 @@ class AmendmentKeeper:
             reader = StateReader({state.fragment: state.weights.numel()}, len(state.buffers), self._context.states)
             only = Wanted(run.fragments, [state.fragment], verify=reader.read)
             model = await asyncio.to_thread(model_at, self._store, path, only)
-            known.earlier_states |= {one.fragment: one for one in reader.states(model)}
+            known.add_earlier_states(reader.states(model))
 
     def _report_missing(self, amendment: Amendment) -> None:
         access = self._context.run.access

@@ -56,7 +56,7 @@ class DeviceWatch:
     def _time(self) -> None:
         share = max(1, len(self._averager.held())) / self._context.run.fragments
         with contextlib.suppress(RuntimeError):  # without free memory, this peer takes no part in trials
-            self._context.flops = measure_flops(self._device) / share
+            self._context.record_flops(measure_flops(self._device) / share)
 
     def _check(self) -> None:
         name = device_name(self._device)

@@ -7,7 +7,7 @@ longer than it ever has before. The peer then serves no layers, so that others t
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from swarm.averaging.averager import Averager
+from swarm.averaging.gate import Gate, Reason
 from swarm.errors import SwarmError
 from swarm.events import Event, Warning
 from swarm.host import operations
@@ -45,8 +45,8 @@ class Computing:
 
 
 class HangWatch:
-    def __init__(self, averager: Averager, emit: Callable[[Event], None]) -> None:
-        self._averager = averager
+    def __init__(self, gate: Gate, emit: Callable[[Event], None]) -> None:
+        self._gate = gate
         self._emit = emit
         self.error: SwarmError | None = None
         """Set once the peer should exit"""
@@ -77,9 +77,9 @@ class HangWatch:
             )
 
     def _report(self, *, is_stuck: bool) -> None:
-        if is_stuck == self._averager.is_stuck:
+        if is_stuck == self._gate.is_held_for(Reason.HUNG_PASS):
             return
-        self._averager.is_stuck = is_stuck
+        self._gate.hold_if(is_stuck, Reason.HUNG_PASS, "for a pass that stands still")
         text = (
             f"a pass has stood still for {format_seconds(self._standing_s)}, far longer than any before it. This peer"
             " gives up its layers, and exits unless the pass ends soon"

@@ -22,6 +22,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.gate import Reason
 from swarm.checkpoint.amendment_file import kept_states, next_amendment
 from swarm.config import MAX_FRAGMENTS
 from swarm.errors import NetworkError, SwarmError
@@ -34,6 +35,7 @@ from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Health, LossRecord, LossVerdict, Status, Strict, Tip, TokenCount
 from swarm.peer.health.loss_watch import LossWatch, is_collapsed, rows_to_average
 from swarm.train.memory.microbatches import microbatch_sequences
+from swarm.train.schedule import TrainingSchedule
 
 RECOVERY_RATE_FACTOR = 0.25
 TRIAL_STEPS = 20
@@ -144,13 +146,14 @@ class LossRecovery:
 
     `folder` is that of the run. `own_text` identifies this peer's text, and is empty for the common one."""
 
-    def __init__(self, averager: Averager, folder: Path, own_text: str = "") -> None:
+    def __init__(self, averager: Averager, schedule: TrainingSchedule, folder: Path, own_text: str = "") -> None:
         self.error: SwarmError | None = None
         """Why this peer must stop"""
         self.health: Health | None = None
         """For its status"""
         self._averager = averager
         self._context = averager.context
+        self._schedule = schedule
         self._own_text = own_text
         store = RunStore(folder)
         self._choice = RollbackChoice(averager, store)
@@ -187,7 +190,7 @@ class LossRecovery:
 
     def _rows_to_average(self) -> int:
         run = self._context.run
-        return rows_to_average(run.all_phases()[run.phase_at(self._averager.phase_tokens())])
+        return rows_to_average(run.all_phases()[run.phase_at(self._schedule.phase_tokens())])
 
     def _forget_unseen(self) -> None:
         self._unseen.clear()
@@ -226,11 +229,12 @@ class LossRecovery:
                 self._high_steps = 1
         elif self._high_microbatches >= self._stage_microbatches():
             self._show(STAGE_TRYING)
-        elif self._averager.rate_factor == 1:
+        elif not self._schedule.is_recovering:
             self._show("")
         else:
             self._show(TRYING)
-        self._averager.is_diverged = bool(witnesses) or self._has_diverged()
+        must_pause = bool(witnesses) or self._has_diverged()
+        self._context.gate.hold_if(must_pause, Reason.DIVERGED, "because training has diverged")
         self._save(now)
 
     # -- this peer ----------------------------------------------------------------------------------------------------
@@ -240,7 +244,7 @@ class LossRecovery:
         run = self._context.run
         changes = self._averager.changes()
         added = changes.added_text.digest if changes.added_text else ""
-        parts = run.phase_at(self._averager.phase_tokens()), changes.rollback_number, added, self._own_text
+        parts = run.phase_at(self._schedule.phase_tokens()), changes.rollback_number, added, self._own_text
         scope = hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
         if scope != self._watch.record.scope:
             if self.health is not None:
@@ -261,7 +265,7 @@ class LossRecovery:
             self._normal_steps = 0
             self._high_steps += 1
             if self._high_steps == 1:
-                self._averager.rate_factor = RECOVERY_RATE_FACTOR
+                self._schedule.begin_recovery(RECOVERY_RATE_FACTOR)
                 self._discard_drift()
             elif self._has_diverged():
                 self._discard_drift()
@@ -283,13 +287,13 @@ class LossRecovery:
     def _end_recovery(self) -> None:
         self._high_steps = 0
         self._pause_s = FIRST_PAUSE_S
-        self._averager.rate_factor = 1.0
+        self._schedule.end_recovery()
 
     def _own_health(self) -> Health:
         return Health(record=self._watch.record, verdict=self._verdict(), rollback=self._applied_rollback())
 
     def _verdict(self) -> LossVerdict:
-        if 0 not in self._averager.held() or not self._averager.may_train():
+        if 0 not in self._averager.held() or not self._context.gate.may_serve():
             return "none"
         if self._has_diverged():
             return "diverged"

@@ -14,10 +14,9 @@ def load_colleagues(store: RunStore) -> list[str]:
 
 
 async def save_colleagues_forever(store: RunStore, colleagues: Colleagues) -> None:
-    has_grown = asyncio.Event()
-    colleagues.on_new = has_grown.set
+    colleagues.has_grown.clear()  # those that it has now came from the file
     while True:
-        await has_grown.wait()
-        has_grown.clear()
+        await colleagues.has_grown.wait()
+        colleagues.has_grown.clear()
         await asyncio.to_thread(store.colleagues.write_soon, "\n".join(colleagues))
         await asyncio.sleep(WRITE_PAUSE_S)

@@ -154,8 +154,7 @@ def restore_state(
             blocks_at=held.blocks_at,
             open_start=held.open_start,
         )
-        averager.last_holders.known = last_holders
-        averager.last_holders.rebuilds = rebuilds
+        averager.last_holders.resume(last_holders, rebuilds=rebuilds)
         context.colleagues.add(load_colleagues(store))
         context.spawn(save_colleagues_forever(store, context.colleagues))
         if paused is not None:  # before the download, which finds out what became of open contributions

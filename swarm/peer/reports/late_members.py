@@ -4,6 +4,7 @@ import math
 from collections.abc import Collection, Mapping
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.gate import Reason
 from swarm.events import Warning
 from swarm.network.wire.records import Status
 from swarm.units import printable
@@ -24,7 +25,8 @@ class LateMemberWarning:
 
     def poll(self, averager: Averager, others: Mapping[str, Status], now: float) -> Warning | None:
         """A warning if the situation has changed. `others` are the statuses of the other live peers."""
-        is_waiting = averager.awaits_round() and not averager.awaits_disk
+        awaits_round = averager.gate.is_held_for(Reason.OVERDUE_ROUND, Reason.STALLED_STAGE)
+        is_waiting = awaits_round and not averager.gate.is_held_for(Reason.FULL_DISK)
         self._paused_at = min(self._paused_at, now) if is_waiting else math.inf
         text = _describe(averager, others, is_paused=now - self._paused_at >= WARN_AFTER_S)
         if text == self._shown:

@@ -8,6 +8,7 @@ from typing import Protocol
 import psutil
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.gate import STALLS, Reason
 from swarm.averaging.methods import method_of
 from swarm.averaging.run_view import RunView
 from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER
@@ -21,6 +22,7 @@ from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 from swarm.peer.reports.stage_map import Blocks, describe_stages, format_stage, held_stages
 from swarm.train.meter import TrainingMeter
+from swarm.train.schedule import TrainingSchedule
 from swarm.units import format_names
 
 MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
@@ -35,6 +37,7 @@ class ReportedPeer(Protocol):
     run: RunConfig
     network: Network
     averager: Averager | None
+    schedule: TrainingSchedule | None
     trainer: TrainingMeter | None
     blocks: list[tuple[int, int]]
 
@@ -88,7 +91,7 @@ class ProgressReporter:
                 speed = own.tokens_per_s * run.fragments / len(own.held())
                 daily_bytes = daily_round_bytes(amended, averager.round_bytes(), tokens_per_s=speed)
             progress = dataclasses.replace(progress, daily_bytes=daily_bytes or 0)
-            is_waiting = averager is not None and (averager.must_pause() or averager.context.lacks_text(()))
+            is_waiting = averager is not None and _has_paused(averager)
             is_stuck = bool(missing) or is_waiting
             believed = believed_statuses(run, view.states() if view else [], others)
             yield with_outlook(progress, [own, *believed], amended, is_stuck=is_stuck)
@@ -124,15 +127,11 @@ class ProgressReporter:
         if (trainer := peer.trainer) is None:
             awaited = "the result, while other peers train" if peer.averager else "peers that join through this one"
             return Activity("waiting", f"for {awaited}")
-        if peer.averager is not None and peer.averager.is_diverged:
-            return Activity("waiting", "because training has diverged")
-        if peer.averager is not None and peer.averager.awaits_disk:
-            return Activity("waiting", "until a checkpoint can be written: free some disk space, or check the disk")
-        if activity := trainer.waiting or trainer.scoring:
-            return activity
+        if peer.averager is not None and (explanation := peer.averager.gate.explanation()):
+            return Activity("waiting", explanation)
+        if trainer.scoring is not None:
+            return trainer.scoring
         backlog = peer.averager.synchronizer.backlog.text if peer.averager is not None else ""
-        if peer.averager is not None and peer.averager.awaits_round():
-            return Activity("waiting", "for an overdue round")
         if backlog:
             return Activity("training", f"and fetching {backlog}")
         if is_idle:
@@ -142,6 +141,11 @@ class ProgressReporter:
         if trainer.tokens and not trainer.tokens_per_s and not trainer.is_computing:
             return Activity("waiting", "for text or for other peers: this peer has not trained recently")
         return Activity("training")
+
+
+def _has_paused(averager: Averager) -> bool:
+    """Return whether training stands still, so that the recent speeds say nothing about the time left."""
+    return averager.gate.is_held_for(Reason.DIVERGED, Reason.STALLED_STAGE, *STALLS) or averager.context.lacks_text(())
 
 
 def believed_statuses(run: RunConfig, states: Sequence[GlobalState], others: Mapping[str, Status]) -> list[Status]:
@@ -220,7 +224,7 @@ def progress_event(
     """Build the peer's `Progress` event. None until a loss is known. A peer that reads no data reports the mean loss of
     the others, or its `last_loss` while they have none, since the other figures still change."""
     trainer = peer.trainer
-    averager = peer.averager
+    schedule = peer.schedule
     view = peer.run_view
     endpoint = peer.network.endpoint
     loss = trainer.loss if trainer else None
@@ -230,8 +234,8 @@ def progress_event(
     if loss is None:
         return None
     learning_rate = None
-    if trainer and averager and peer.run.loop is None:
-        learning_rate = averager.learning_rate()
+    if trainer and schedule and peer.run.loop is None:
+        learning_rate = schedule.learning_rate()
     return Progress(
         tokens=trainer.tokens if trainer else 0,
         swarm_tokens=peer.swarm_tokens(),
@@ -312,8 +316,8 @@ def waiting_activity(averager: Averager, own: Status, others: Mapping[str, Statu
     holders = averager.last_holders
     if holders.awaited:
         return Activity("waiting", f"for {holders.describe()}")
-    if activity := standby_activity(averager):
-        return activity
+    if not averager.gate.may_serve():
+        return Activity("waiting", averager.gate.explanation())
     working = {peer_id: status for peer_id, status in others.items() if not (status.is_stuck or status.is_returning)}
     missing = missing_fragments(averager.context.run.fragments, averager.held(), working)
     if not missing:
@@ -360,29 +364,6 @@ def opening_activity(statuses: Collection[Status]) -> Activity | None:
     movers = [status for status in statuses if status.target and status.target[0] == 0 and status.tip(0)]
     names = format_names(one.name for one in movers if not (one.stands_by or one.leaving or one.is_returning))
     return Activity("waiting", f"for {names} to open the text") if names else None
-
-
-def standby_activity(averager: Averager) -> Activity | None:
-    """The activity that a peer shows while it has no seat, or is behind. None if it may train."""
-    if averager.may_train():
-        return None
-    if averager.standby.duty == "training":
-        return Activity("waiting", f"for {averager.awaited_state()}")
-    if averager.standby.surplus.is_returning:
-        return Activity("waiting", f"for {averager.synchronizer.backlog.text or 'the newest weights, to train again'}")
-    if averager.standby.surplus.stands_by:
-        why = averager.standby.surplus.reason
-        return Activity("waiting", f"for a trainer to leave, or for the finished model: {why}")
-    doing = {
-        "following": "it follows the rounds, checks them, and measures the model",
-        "applying": "this one was selected, and takes the next free seat",
-        "waiting": "this one is idle until it is selected",
-    }[averager.standby.duty]
-    seats = averager.context.run.averaging.seats
-    if any(roster and roster.by_speed for roster in averager.context.rosters.values()):
-        why = f"the {seats} fastest peers train, and one that is twice as fast as the slowest gets a trial"
-        return Activity("waiting", f"for a seat: {why}; {doing}")
-    return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}")
 
 
 def outdated_model_warning(averager: Averager) -> Warning | None:

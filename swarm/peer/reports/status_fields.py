@@ -3,6 +3,7 @@
 from typing import Any
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.gate import STALLS, Reason
 from swarm.averaging.run_view import RunView
 
 
@@ -13,7 +14,7 @@ def state_fields(view: RunView) -> dict[str, Any]:
         "tips": view.tips(),
         "pending": view.pending(),
         "abstains": view.abstains(),
-        "is_returning": bool(context.awaited_company),
+        "is_returning": context.is_returning,
         "upload_rate": context.upload_meter.bytes_per_s,
         "caught": context.reputation.caught(),
         "flops": context.flops,
@@ -26,10 +27,10 @@ def round_fields(averager: Averager) -> dict[str, Any]:
     return {
         "spares": spares.announced() if spares else [],
         "spare_room_bytes": spares.room_bytes if spares else 0,
-        "is_stuck": averager.is_stuck,
+        "is_stuck": averager.gate.is_held_for(Reason.HUNG_PASS),
         "vacancies": averager.last_holders.vacancies,
         "rebuilds": averager.last_holders.rebuilds,
-        "stalled": averager.is_stalled,
+        "stalled": averager.gate.is_held_for(*STALLS),
         "duty": averager.standby.duty,
         "notices": averager.standby.notices,
     }

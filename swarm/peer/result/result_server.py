@@ -13,6 +13,7 @@ from swarm.averaging.catch_up.state_sync import Synchronizer
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.context import RoundContext
 from swarm.averaging.handlers import RequestHandlers
+from swarm.averaging.held import HeldFragments
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
@@ -29,26 +30,22 @@ class ResultServer(RunView):
         self.context = context
         self.duty: Duty = "training"
         """As in the peer's status"""
-        self.is_serving = True
+        self._held = HeldFragments(context)
+        """It stays empty, since this peer takes part in no round."""
+        self._held.is_serving = True
         self.serve(final, best)
-        synchronizer = Synchronizer(context, appliers=list)
-        self.amendment_exchange = AmendmentExchange(context, synchronizer, states=list)
-        handlers = RequestHandlers(
-            context,
-            fragments={},
-            is_serving=lambda: self.is_serving,
-            spares=lambda: self,
-            latecomers=Latecomers(),
-            backlog=synchronizer.backlog,
-        )
-        handlers.register()
-        context.own_tips = self.tips
-        context.watch_rounds(list)
+        synchronizer = Synchronizer(context, self._held)
+        self.amendment_exchange = AmendmentExchange(context, synchronizer, self._held)
+        RequestHandlers(context, self._held, self, Latecomers(), synchronizer.backlog).register()
         context.states.resize([])  # frees the buffers of rounds
 
     @classmethod
     async def create(cls, context: RoundContext, final: Checkpoint, best: Sequence[GlobalState]) -> ResultServer:
         return cls(context, final, best)
+
+    @property
+    def is_serving(self) -> bool:
+        return self._held.is_serving
 
     def serve(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:
         """Serve these final and best states. Any thread may call it."""
@@ -70,7 +67,7 @@ class ResultServer(RunView):
         return Donor(states.copy, asyncio.get_running_loop().time)
 
     async def stop(self) -> None:
-        self.is_serving = False
+        self._held.is_serving = False
         await cancel_and_wait(list(self.context.tasks))
 
     def states(self) -> list[GlobalState]:

@@ -24,7 +24,7 @@ def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], scena
         world = World(run, layout, seed=5)
         peers = [Peer(world, key) for key in keys[:4]]
         for number, peer in enumerate(peers, start=1):
-            peer.averager.is_serving = True
+            peer.averager._fragments.is_serving = True
             learn(peer, 0.1 * number, 100 * number)
         meet(peers)
         await scenario(peers)

@@ -86,7 +86,8 @@ class LiveSwarm:
         """Stop training, and return the state that all living peers then have."""
         alive = [peer for peer in self.peers if not peer.process.dead]
         for peer in alive:
-            peer.training, peer.averager.leaving = False, True
+            peer.training = False
+            peer.averager.begin_leaving()
         await asyncio.sleep(10)
         assert len({state_of(peer).digest for peer in alive}) == 1
         return state_of(alive[0])

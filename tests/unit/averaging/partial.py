@@ -101,7 +101,7 @@ async def settle(world: World, *, limit_s: float = 120.0) -> None:
     """Everybody stops training; wait until all that was trained is in rounds that all holders of each fragment have."""
     for peer in alive(world):
         await peer.stop_training()
-        peer.averager.leaving = True
+        peer.averager.begin_leaving()
     loop = asyncio.get_running_loop()
     deadline = loop.time() + limit_s
 

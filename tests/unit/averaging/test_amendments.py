@@ -14,6 +14,7 @@ from swarm.checkpoint.amendment_file import KeptVersion, next_amendment
 from swarm.errors import BadMessage
 from swarm.network.wire.records import Tip
 from swarm.store.state_file import StoredState
+from swarm.train.schedule import TrainingSchedule
 from tests.unit.averaging.live_swarm import OWNER, STEP_TOKENS, applier_of, play_live, state_of
 
 
@@ -38,7 +39,7 @@ def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_pa
         away.save()
         away.kill()
         await asyncio.sleep(10)
-        rate, version = other.averager.learning_rate(), state_of(owner).version
+        rate, version = TrainingSchedule(other.averager).learning_rate(), state_of(owner).version
         amend(owner, learning_rate=swarm.run.train.learning_rate / 2)
         await asyncio.sleep(10)
         owner.kill()
@@ -47,7 +48,9 @@ def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_pa
         state = await swarm.settle()
         [(since, _, text)] = state.control.described_amendments()
         assert since == version + 1 and text == "learning rate 0.005"
-        assert [peer.averager.learning_rate() for peer in (other, back)] == pytest.approx([rate / 2] * 2, rel=1e-3)
+        assert [TrainingSchedule(peer.averager).learning_rate() for peer in (other, back)] == pytest.approx(
+            [rate / 2] * 2, rel=1e-3
+        )
         assert back.averager.context.amendments.newest == other.averager.context.amendments.newest
 
         state_file.write_state(tmp_path / "state", state)
@@ -92,11 +95,11 @@ def test_a_complete_run_is_extended(adaptive):
     async def scenario(swarm):
         owner, other = await swarm.begin(2, seconds=50)
         assert other.averager.is_complete()
-        last_rate = other.averager.learning_rate()
+        last_rate = TrainingSchedule(other.averager).learning_rate()
         amend(owner, total_tokens=10**6)
         await asyncio.sleep(5)
         assert not other.averager.is_complete() and applier_of(other).run.train.total_tokens == 10**6
-        assert other.averager.learning_rate() > 5 * last_rate
+        assert TrainingSchedule(other.averager).learning_rate() > 5 * last_rate
 
     play_live(scenario, total_tokens=4000, adaptive=adaptive)
 
@@ -111,7 +114,7 @@ def test_a_rollback_gives_all_peers_the_earlier_weights_even_if_theirs_are_not_f
         away.save()
         away.kill()
         for peer in (owner, other):
-            peer.averager.leaving = False
+            peer.averager._fragments.is_leaving = False
             for parameter in peer.parameters.values():
                 parameter.fill_(math.nan)
         await asyncio.sleep(10)

@@ -1,6 +1,7 @@
 """Rounds behind a queue of seconds on one uplink, on the simulated clock."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,6 +9,7 @@ from simulators.faults.scenario import outcome_of
 from simulators.faults.schedule import draw, with_busy_line
 from simulators.faults.shortcuts import shortcuts
 from simulators.simulated_swarm import Peer, World, play
+from swarm.averaging.gate import Reason
 from swarm.averaging.lead import MAX_LEAD_ROUNDS, MIN_LEAD_S, LeadLimit, stalled_stages
 from swarm.averaging.round import stragglers
 from swarm.errors import PeerRefused
@@ -54,7 +56,9 @@ def test_rounds_wait_for_a_late_member_that_they_need(swarm_of, count, queue_s, 
     async def scenario():
         first, *_, late = peers = await swarm_of(count)
         for peer in peers:
-            peer.averager.context.lacks_text = lambda failed: has_own_texts and bool(failed)
+            peer.averager.context.require_texts(
+                SimpleNamespace(lacks_text=lambda failed: has_own_texts and bool(failed))
+            )
         late.world.queues_s[late.id] = queue_s
         found = await contributors_within(20 * queue_s, first)
         assert found.count(count) >= 6, found
@@ -74,7 +78,7 @@ def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
         assert set(found) == {7} and 8 <= len(found) <= 10, found
         assert first.trained - before >= 0.9 * 45 * TOKENS_PER_S
         assert warning_of(first).startswith(f"the connection to {late.name} ")
-        assert late.averager.awaits_round() and "this computer's connection" in warning_of(late)
+        assert late.averager.gate.is_held_for(Reason.OVERDUE_ROUND) and "this computer's connection" in warning_of(late)
         late.world.queues_s.clear()
         assert (await contributors_within(4 * ROUND_S, first))[-1] == 8
         assert not warning_of(first) and not warning_of(late)
@@ -105,14 +109,14 @@ def test_training_pauses_while_rounds_fail_and_the_member_is_named(swarm_of):
         handlers = [peer.methods["open"] for peer in peers]
         for peer in peers:
             peer.methods["open"] = refuse
-            peer.averager.context.lacks_text = bool
+            peer.averager.context.require_texts(SimpleNamespace(lacks_text=bool))
         await asyncio.sleep(10 * ROUND_S)
         assert first.averager.pending()[0] <= (MAX_LEAD_ROUNDS + 2) * ROUND_S * TOKENS_PER_S
         assert first.status().stalled and warning_of(first).endswith(f"waiting for {other.name}")
         for peer, handler in zip(peers, handlers, strict=True):
             peer.methods["open"] = handler
         assert len(await contributors_within(4 * ROUND_S, first)) >= 3
-        assert not first.averager.awaits_round()
+        assert first.averager.gate.may_read()
 
     play(scenario())
 

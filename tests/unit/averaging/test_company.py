@@ -7,6 +7,8 @@ import pytest
 
 from swarm.averaging import company
 from swarm.averaging.company import AWAKE_S, UNKNOWN_FRIENDS, CompanyRecord, LastActivePeers
+from swarm.averaging.context import RoundContext
+from swarm.averaging.gate import Gate
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.network.wire.keys import Keypair
@@ -17,6 +19,14 @@ IDS = {name: Keypair(bytes([number]) * 32).peer_id for number, name in enumerate
 ROUND_TOKENS = 10_000
 TOTAL_TOKENS = 100 * ROUND_TOKENS
 TICK_S = 0.25
+
+
+class FakeContext(SimpleNamespace):
+    is_returning = RoundContext.is_returning
+
+
+def awaited_names(context):
+    return context.gate.explanation().removeprefix("for ").removesuffix(", who may have a newer model")
 
 
 class Room:
@@ -81,7 +91,7 @@ class Room:
         return found
 
     def awaited_by(self, name):
-        return self.people[name].context.awaited_company
+        return awaited_names(self.people[name].context)
 
 
 class Person:
@@ -102,7 +112,8 @@ class Person:
         directory = SimpleNamespace(
             alive=lambda: self._alive, silent=lambda: {p: s for p, s in self._heard.items() if p not in self._alive}
         )
-        self.context = SimpleNamespace(
+        self.context = FakeContext(
+            gate=Gate(),
             run=self.room.run,
             keypair=SimpleNamespace(peer_id=self.id),
             directory=directory,

@@ -218,7 +218,8 @@ def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(
         assert await open_round(peers[:1]) is not None
         meet(peers)
         for peer in peers:
-            peer.training, peer.averager.leaving = False, True
+            peer.training = False
+            peer.averager.begin_leaving()
             peer.start()
         await asyncio.sleep(3 * REFUSAL_S)
         assert (len({peer.tip for peer in peers}) == 1) is has_safeguard

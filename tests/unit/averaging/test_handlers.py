@@ -35,7 +35,7 @@ def run_scenario(make_run: MakeRun, keys: list[Keypair], no_threads: None) -> Ca
         world = make_world(make_run, keys, seed=1)
         peers = list(world.peers.values())
         for peer in peers:
-            peer.averager.is_serving = True
+            peer.averager._fragments.is_serving = True
             for index in peer.averager.held():
                 peer.averager.trained_fragment(index, 100)
         for one in peers:
@@ -85,7 +85,7 @@ def test_the_server_of_a_result_reports_its_states_and_takes_part_in_no_round(
         before = report(averager)
         await averager.stop()
         server = await ResultServer.create(averager.context, Checkpoint(averager.states()), [])
-        assert report(server) == before and averager.context.own_tips() == before[1]
+        assert report(server) == before
         assert server.is_complete() and server.abstains() == [0] and server.pending() == [0, 0, 0]
         with pytest.raises(PeerRefused, match="does not hold fragment 0"):
             await ask(peers[0], "abort", {"fragment": 0, "id": "x"})
@@ -108,7 +108,7 @@ def test_a_fragment_that_the_run_does_not_have_is_malformed(run_scenario: Callab
 
 def test_joining_peer_refuses_with_that_reason(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
-        peers[0].averager.is_serving = False
+        peers[0].averager._fragments.is_serving = False
         for index in range(3):
             with pytest.raises(PeerRefused, match="still joining"):
                 await ask(peers[0], "manifest", {"fragment": index})

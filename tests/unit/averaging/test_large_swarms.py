@@ -27,7 +27,7 @@ def make_swarm(run: RunConfig, *, count: int, values: int) -> list[Peer]:
     world = World(run, layout, seed=0, delay_s=0.04)
     peers = [Peer(world, Keypair(f"{number:32}".encode())) for number in range(count)]
     for peer in peers:
-        peer.averager.is_serving = True
+        peer.averager._fragments.is_serving = True
     return peers
 
 

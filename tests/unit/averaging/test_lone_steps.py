@@ -16,7 +16,7 @@ def lone_rounds(step_s, *, token_s=1e-6, steps=100, **options):
         peer = swarm.add(holds=(0, 1), every_s=1e6)
         await asyncio.sleep(1)
         averager = peer.averager
-        averager.context.lone_token_s = token_s
+        averager.context.keep_step_while_alone(token_s)
         for _ in range(steps):
             await asyncio.sleep(step_s)
             if not averager.is_complete():

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from swarm.averaging.gate import Reason
 from swarm.averaging.spares.last_holders import LastHolders
 from swarm.model.specs import FragmentSpec
 from tests.unit.averaging.live_swarm import play_live, state_of
@@ -11,7 +12,7 @@ from tests.unit.averaging.live_swarm import play_live, state_of
 
 def holders_at(peer):
     specs = [FragmentSpec(index, (index, index + 1), ()) for index in range(2)]
-    holders = LastHolders(peer.averager.context, specs, peer.averager.states, None)
+    holders = LastHolders(peer.averager.context, specs, peer.averager._fragments, None)
     peer.process.begin(holders.poll_forever())
     return holders
 
@@ -22,7 +23,7 @@ def test_returning_peer_signs_no_round():
         proposal = owner.averager._fragments[0].rounds.opener._make_proposal([friend.id], [owner.id])
         member = friend.averager._fragments[0].rounds.member
         assert member.refuse_reason(proposal) is None
-        friend.averager.context.awaited_company = "eve"
+        friend.averager.gate.hold(Reason.RETURNING)
         assert member.refuse_reason(proposal) == "this peer waits for a newer model"
 
     play_live(scenario)
@@ -45,7 +46,7 @@ def test_only_voter_follows_its_successor_on_its_return_if_it_knows_that_peer(is
         successor.process.frozen = True  # so that the owner does not meet it while it joins
         owner.disk.trusted |= {successor.id} if is_known else set()
         owner = swarm.restart(owner)
-        owner.averager.context.awaited_company = "its successor"
+        owner.averager.gate.hold(Reason.RETURNING)
         await asyncio.sleep(10)
         successor.process.thaw()
         await asyncio.sleep(20)

@@ -11,6 +11,7 @@ from swarm.averaging.methods import method_of
 from swarm.config import PhaseConfig
 from swarm.launch.run_warnings import schedule_warnings
 from swarm.peer.run_survey import _trained_tokens
+from swarm.train.schedule import TrainingSchedule
 from tests.unit.averaging.live_swarm import play_live
 from tests.unit.averaging.test_amendments import amend
 
@@ -26,13 +27,14 @@ def test_phase_begins_before_the_first_commit_and_never_goes_back(make_run, layo
         for peer in peers:
             peer.start()
         averager = peers[0].averager
-        assert run.phase_at(averager.phase_tokens()) == 0
+        schedule = TrainingSchedule(averager)
+        assert run.phase_at(schedule.phase_tokens()) == 0
         while sum(peer.trained for peer in peers) < 9000:
             await asyncio.sleep(0.5)
         assert averager.swarm_tokens() == 0 and peers[0].trained < 6000
-        assert run.phase_at(averager.phase_tokens()) == 1
+        assert run.phase_at(schedule.phase_tokens()) == 1
         averager.estimated_tokens = lambda: 0  # as if the others had left with their work
-        assert run.phase_at(averager.phase_tokens()) == 1
+        assert run.phase_at(schedule.phase_tokens()) == 1
 
     play(scenario())
 
@@ -46,7 +48,7 @@ def test_a_shorter_length_moves_the_next_phase_forward_except_in_sync_runs(make_
         peer.start()
         peer.averager.estimated_tokens = lambda: 3000
         peer.averager.total_tokens = lambda: run.train.total_tokens // 2
-        assert run.phase_at(peer.averager.phase_tokens()) == phase
+        assert run.phase_at(TrainingSchedule(peer.averager).phase_tokens()) == phase
 
     play(scenario())
 
@@ -64,9 +66,9 @@ def test_decay_counts_pending_work_and_does_not_wait_for_a_commit():
         for peer in (owner, other):
             peer.averager.trained(5000)
         assert _trained_tokens(swarm.run, [owner.status(), other.status()]) >= committed + 10_000
-        rate = owner.averager.learning_rate()
+        rate = TrainingSchedule(owner.averager).learning_rate()
         amend(owner, total_tokens=owner.averager.estimated_tokens() + 100)
-        assert owner.averager.learning_rate() < rate / 2
+        assert TrainingSchedule(owner.averager).learning_rate() < rate / 2
 
     play_live(scenario)
 

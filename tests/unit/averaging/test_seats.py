@@ -272,7 +272,8 @@ def test_waiting_peers_learn_that_the_run_is_complete():
         while swarm.state().tokens < swarm.run.train.total_tokens:
             await swarm.advance(1)
         for peer in swarm.honest():
-            peer.training, peer.averager.leaving = False, True
+            peer.training = False
+            peer.averager.begin_leaving()
         await asyncio.sleep(90)
         assert all(peer.averager.is_complete() for peer in swarm.honest())
 

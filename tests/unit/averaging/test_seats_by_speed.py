@@ -80,7 +80,7 @@ def test_a_challenger_wins_the_lottery_more_often():
     def wins(peer_id, flops):
         keypair = SimpleNamespace(peer_id=peer_id)
         context = SimpleNamespace(run=RUN, keypair=keypair, directory=directory, rosters={0: roster}, flops=flops)
-        return Standby(context, list, total_tokens=int, on_change=print)._wins(view, 0.0)
+        return Standby(context, None, None, None)._wins(view, 0.0)
 
     slow, fast = (sum(wins(f"peer {number}", flops) for number in range(400)) for flops in (1.0, 3.0))
     assert fast > 3 * slow > 0
@@ -162,7 +162,7 @@ def test_a_waiting_peer_gets_a_trial_in_all_fragments_and_keeps_its_seats_if_it_
         before = set(swarm.roster().committee)
         newcomer = next(peer for peer in swarm.honest() if peer.duty in ("waiting", "applying"))
         assert "the 4 fastest peers train" in standby_activity(newcomer.averager).text
-        newcomer.averager.context.flops = 5 / STEP_S
+        newcomer.averager.context.record_flops(5 / STEP_S)
         newcomer._every_s = STEP_S / 5 if is_honest else STEP_S / 1.1
         credit = swarm.state().credit[newcomer.id]
         await swarm.advance(26)

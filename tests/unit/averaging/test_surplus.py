@@ -84,7 +84,7 @@ def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
         await asyncio.sleep(1.5)
         assert swarm.state().tokens < TOTAL_TOKENS and others
         swarm.kill(0)
-        await wait_until(first.averager.may_train)
+        await wait_until(first.averager.gate.may_serve)
         assert first.averager.states()[0].version >= swarm.state().version - 1
         await swarm.advance(1)
         assert {peer.duty for peer in others} == {"surplus"}
@@ -101,7 +101,7 @@ def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
         await swarm.advance(2)
         await wait_until(lambda: first.averager.swarm_tokens() > first.averager.states()[0].tokens)
         swarm.network.cut({peer.id for peer in swarm.honest() if peer.duty == "training"})
-        await wait_until(first.averager.may_train)
+        await wait_until(first.averager.gate.may_serve)
         assert "before this peer had their weights" in str(events)
 
     play_run(scenario, seed=1)  # with which the run has two more rounds
@@ -115,7 +115,7 @@ def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
         await swarm.advance(1)
         assert swarm.state().tokens < TOTAL_TOKENS
         swarm.network.cut({peer.id for peer in swarm.honest() if peer.duty == "training"})
-        await wait_until(first.averager.may_train)
+        await wait_until(first.averager.gate.may_serve)
         await asyncio.sleep(apart_s)
         swarm.network.heal()
         await wait_until(lambda: all(peer.averager.is_complete() for peer in swarm.honest()))

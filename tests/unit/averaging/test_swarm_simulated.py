@@ -63,7 +63,7 @@ async def settle(world: World, *, limit_s: float = 120.0) -> list[Peer]:
     alive = [peer for peer in world.peers.values() if not peer.dead]
     for peer in alive:
         await peer.stop_training()
-        peer.averager.leaving = True
+        peer.averager.begin_leaving()
     loop = asyncio.get_running_loop()
     deadline = loop.time() + limit_s
     while any(any(p.averager.pending()) for p in alive) or len({p.tip for p in alive}) > 1:

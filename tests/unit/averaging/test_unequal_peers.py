@@ -28,7 +28,7 @@ def make_peers(make_run, layout, keys, small_pieces):
         world = World(dataclasses.replace(run, access=access, averaging=averaging), layout, seed=5)
         peers = [Peer(world, key) for key in keys[:count]]
         for peer in peers:
-            peer.averager.is_serving, peer.averager.context.trusted = True, [peers[0].id]
+            peer.averager._fragments.is_serving, peer.averager.context.trusted = True, [peers[0].id]
         meet(peers)
         return peers
 

@@ -60,7 +60,7 @@ def test_only_a_clear_change_for_the_worse_is_harm(first, result, harm):
 class Validating(Watched):
     def __init__(self, peer, parent):
         super().__init__(peer, parent)
-        self.watch = RateWatch(self.averager, RunStore(self.folder))
+        self.watch = RateWatch(self.averager, self.schedule, RunStore(self.folder))
 
     async def validate(self, loss):
         """Only the rollback changes the weights after this."""
@@ -73,7 +73,7 @@ class Validating(Watched):
 
     @property
     def rate(self):
-        return pytest.approx(self.averager.learning_rate() / STEP, rel=0.05)
+        return pytest.approx(self.schedule.learning_rate() / STEP, rel=0.05)
 
 
 async def begin(swarm, folder, holds=((0,), (0,))):

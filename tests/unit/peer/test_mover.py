@@ -19,7 +19,7 @@ THREE = FragmentCosts((1.0,) * 3)
 
 def averager(*, roster: Any = None, stands_by: bool = False, is_complete: bool = False) -> Any:
     return SimpleNamespace(
-        may_train=lambda: not stands_by,
+        gate=SimpleNamespace(may_serve=lambda: not stands_by),
         is_complete=lambda: is_complete,
         standby=SimpleNamespace(surplus=SimpleNamespace(stands_by=stands_by)),
         context=SimpleNamespace(rosters={1: roster}),

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from simulators.simulated_swarm import play
+from swarm.averaging.gate import Gate
 from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PhaseConfig, RunConfig, TrainConfig
 from swarm.network.wire.records import PieceLimits
@@ -64,10 +65,9 @@ class Stage(chains.Peer):
 
         self.compute.forward, self.chain.stage_runner._hand_back = watched_forward, watched_hand_back
 
-    may_train = claim_step = staticmethod(lambda: True)
+    gate = Gate()
     standby = SimpleNamespace(duty="training")
     history = ()
-    must_pause = staticmethod(lambda: False)
 
     def states(self):
         return [SimpleNamespace(fragment=self.first, contributor_history=self.history)]
@@ -307,5 +307,6 @@ def test_a_stage_overlaps_only_with_memory_for_a_second_microbatch(whole, overfl
 
 def test_rows_count_as_read_before_their_step_ends() -> None:
     counted = []
-    text = CountedText(SimpleNamespace(may_wait=False, next_batch=lambda rows: packed(rows=rows)), counted.append)
+    pacer = SimpleNamespace(choose_text=lambda: None, count=counted.append)
+    text = CountedText(SimpleNamespace(may_wait=False, next_batch=lambda rows: packed(rows=rows)), pacer)
     assert len(text.next_batch(3)) == 3 and counted == [3 * LENGTH]

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from simulators.simulated_swarm import play
+from swarm.averaging.gate import Gate
 from swarm.cli import monitor
 from swarm.data.base.batch import Batch
 from swarm.network.wire.records import Status
@@ -45,7 +46,7 @@ def test_monitor_names_the_bottleneck(case, expected):
         world.answers_wait_s = 30.0 if case == "slow line" else 0.0
         ada = Peer(world, "ada", 0, 2 if case == "whole model" else 1, service_s=1.0)
         bob = Peer(world, "bob", 0 if case == "whole model" else 1, 2, service_s=30.0 if case == "slow peer" else 2.0)
-        accounts = {peer.id[:3]: TimeAccount(peer.chain, peer.work, may_train=lambda: True) for peer in (ada, bob)}
+        accounts = {peer.id[:3]: TimeAccount(peer.chain, peer.work, Gate()) for peer in (ada, bob)}
         tasks = [asyncio.ensure_future(account.run()) for account in accounts.values()]
         await finish([ada.origin(microbatches(20 if case == "whole model" else 5, seed=0), credit=1)])
         if case == "paused origin":

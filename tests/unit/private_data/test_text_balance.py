@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from swarm.averaging.gate import Gate
 from swarm.averaging.state.control import MAX_TEXTS, NO_CHANGES, RunText, sign_amendment
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.config.texts import balances_texts
@@ -146,10 +147,14 @@ def pacer_of(own, run=RUN):
 def train(pacers, texts, speeds, *, attempts=6000, seed=0):
     """Tokens by text. Peers hear of each other only now and then."""
     rng, read = random.Random(seed), Counter()
+    gates = {pacer: Gate() for pacer in pacers}
+    for pacer, gate in gates.items():
+        pacer.control(gate)
     for pacer in rng.choices(pacers, speeds, k=attempts):
         if rng.random() < 0.3:
             pacer.update(texts, {str(id(other)): other.report() for other in pacers if other is not pacer})
-        if pacer.claim_step():
+        if gates[pacer].may_read():
+            pacer.choose_text()
             read[pacer.own.name if pacer.reads_own() else "shared"] += STEP
             pacer.count(STEP)
     return read

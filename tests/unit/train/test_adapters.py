@@ -218,7 +218,7 @@ def test_a_round_moves_the_adapters_of_both_and_nothing_else(monkeypatch: pytest
             stage(torch.randn(2, 8, 16, generator=torch.Generator().manual_seed(number))).square().mean().backward()
             assert inner.step(0.01, inner)
             assert all(not torch.equal(p, before[name]) for name, p in peer.parameters.items())
-            peer.averager.is_serving = True
+            peer.averager._fragments.is_serving = True
             peer.trained += 100
             peer.averager.trained(100)
         meet(peers)

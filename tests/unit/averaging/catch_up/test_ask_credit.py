@@ -34,7 +34,7 @@ def test_the_holders_of_other_fragments_are_asked_now_and_then(
         world = make_world(make_run, keys, seed=1)
         peers = list(world.peers.values())
         for peer in peers:
-            peer.averager.is_serving = True
+            peer.averager._fragments.is_serving = True
             peer.methods["credit"] = answering(peer)
         meet(peers)
         me: Any = peers[0]

@@ -49,7 +49,7 @@ def test_rollback_sends_only_the_states_that_peers_lack(is_common):
         shown = set()
 
         def is_done():
-            shown.add(ada.averager.awaited_state())
+            shown.add(ada.averager.gate.explanation())
             return all(state.control.changes.rollback_number for one in friends for state in one.averager.states())
 
         assert await swarm.until(is_done, 3 * LINE_S)
@@ -164,8 +164,8 @@ def test_sleeper_trains_only_once_it_is_level_and_the_others_then_stop_writing()
     async def story(swarm):
         owner, _, ada = await found(swarm, 1, 1, 1)
         await ada.sleep(5 * MINUTE)
-        assert await swarm.until(lambda: not ada.averager.may_train(), 15)
-        assert await swarm.until(ada.averager.may_train, LINE_S)
+        assert await swarm.until(lambda: not ada.averager.gate.may_serve(), 15)
+        assert await swarm.until(ada.averager.gate.may_serve, LINE_S)
         assert ada.is_up_to_date()
         assert await swarm.until(lambda: not owner.disk.spool.sizes("result"), 2 * MINUTE)
 
@@ -180,7 +180,7 @@ def test_newcomer_whose_contact_is_gone_does_not_train_the_initial_weights():
         await asyncio.sleep(2 * MINUTE)
         ada = swarm.add(MBIT)
         await asyncio.sleep(MINUTE)
-        assert not ada.training_s and "join command" in ada.averager.awaited_state()
+        assert not ada.training_s and "join command" in ada.averager.gate.explanation()
         owner.start_again()
         assert await contributes(ada, ben, 2 * LINE_S)
 

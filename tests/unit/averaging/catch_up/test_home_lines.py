@@ -135,7 +135,7 @@ def test_join_fails_with_an_error_once_its_only_donor_has_left():
     async def story(swarm):
         [owner] = await found(swarm, 1)
         newcomer = await half_joined(swarm)
-        owner.averager.leaving = True
+        owner.averager.begin_leaving()
         await asyncio.sleep(10)
         owner.kill()
         assert await swarm.until(lambda: newcomer.error, MINUTE)

@@ -14,7 +14,7 @@ from tests.unit.averaging.partial import fragment_of, make_world
 def test_a_peer_that_is_known_from_other_fragments_is_believed(make_run, keys, no_threads, is_colleague):
     async def scenario():
         starter, other = make_world(make_run, keys, [(0,), (0, 1)], seed=1).peers.values()
-        starter.averager.is_serving = other.averager.is_serving = True
+        starter.averager._fragments.is_serving = other.averager._fragments.is_serving = True
         starter.averager.context.trusted = [starter.id]
         starter.averager.context.colleagues.add([other.id] * is_colleague)
         applier = fragment_of(starter, 0).applier
@@ -47,7 +47,7 @@ def test_a_friend_who_is_behind_is_asked_for_the_checkpoint(make_run, keys, no_t
         is_damaged = property(lambda state: state is damaged and not repaired)
         monkeypatch.setattr(GlobalState, "has_damaged_files", is_damaged)
         ahead.averager.context.colleagues.add([behind.id])
-        ahead.averager.is_serving = behind.averager.is_serving = True
+        ahead.averager._fragments.is_serving = behind.averager._fragments.is_serving = True
         fragment.applier.mark_damaged("have changed on disk")
         ahead.hear(behind.id, behind.status())
         assert not ahead.averager.lacks_intact_copy()

@@ -5,6 +5,7 @@ calls is a loop. Who hears what first, and who misses what, is up to each test.
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +27,8 @@ from swarm.averaging.commits.messages import (
     result_message,
 )
 from swarm.averaging.context import RoundContext
+from swarm.averaging.fragment import Lifecycle
+from swarm.averaging.held import HeldFragments
 from swarm.averaging.state import policy
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
@@ -396,7 +399,9 @@ def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was
 
 
 def synchronizer(peer: Peer) -> Synchronizer:
-    return Synchronizer(peer.context, lambda: [peer.applier])
+    held = HeldFragments(peer.context)
+    held[0] = SimpleNamespace(index=0, applier=peer.applier, lifecycle=Lifecycle.READY)
+    return Synchronizer(peer.context, held)
 
 
 def test_download_tries_another_donor_if_a_version_is_dropped(peers: list[Peer]) -> None:

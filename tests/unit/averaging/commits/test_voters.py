@@ -56,7 +56,7 @@ def voters(alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = Tr
         trusted=trusted,
         run=RUN,
         colleagues=(),
-        awaited_company=(),
+        is_returning=False,
         reputation=SimpleNamespace(is_caught=caught.__contains__),
         amendments=KnownAmendments(RUN),
     )

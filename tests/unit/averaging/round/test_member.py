@@ -13,6 +13,7 @@ from swarm.averaging import context
 from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import Commit, Contributor, Part, PartResult, RoundProposal, result_message
 from swarm.averaging.context import RoundContext
+from swarm.averaging.held import HeldFragments
 from swarm.averaging.round import in_parts, member
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.reducer import ContributorTokens
@@ -51,6 +52,7 @@ class World:
         self.member = Member(
             self.context,
             self.applier,
+            HeldFragments(self.context),
             on_joined=self.proposals.append,
             on_result=lambda proposal, index, contributors, result: self.results.append((index, contributors, result)),
             usual_push_s=lambda: 10.0,

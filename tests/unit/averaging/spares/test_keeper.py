@@ -275,7 +275,7 @@ def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon
         await until(lambda: everything_is_spared(world))
         await asyncio.sleep(15)
         await peers[2].stop_training()
-        peers[2].averager.leaving = True
+        peers[2].averager.begin_leaving()
         await until(lambda: not any(peers[2].averager.pending()))
         newest = tip_in(peers[2], 1)
         await until(lambda: list(spared(world, 1).values()) == [newest] * 2, limit_s=3 * spare_keeper.SPARES_CHECK_S)

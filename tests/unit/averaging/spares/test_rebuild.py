@@ -377,7 +377,7 @@ def test_swarm_waits_for_the_holder_until_the_owner_asks_to_rebuild(make_run, ke
         assert newcomer.averager.rebuilt == [1]
         newcomer.start()
         await asyncio.sleep(10)
-        assert owner.averager.may_train() and not owner.averager.last_holders.awaited
+        assert owner.averager.gate.may_serve() and not owner.averager.last_holders.awaited
         await newcomer.kill()
         await asyncio.sleep(10)
         assert 1 in owner.averager.last_holders.awaited, "the owner has not agreed to a second loss"
@@ -460,10 +460,10 @@ def test_others_do_not_train_against_a_holder_that_has_begun_with_the_initial_we
         newcomer.start()
         await newcomer.stop_training()
         await asyncio.sleep(10)
-        assert peers[0].averager.awaited_state() == AWAITED and not peers[2].averager.may_train()
+        assert peers[0].averager.gate.explanation() == f"for {AWAITED}" and not peers[2].averager.gate.may_serve()
         peers[0].averager.last_holders.rebuilds = True
         await asyncio.sleep(10)
-        assert peers[0].averager.may_train() and peers[2].averager.may_train()
+        assert peers[0].averager.gate.may_serve() and peers[2].averager.gate.may_serve()
         await peers[0].kill()
         await asyncio.sleep(10)
         assert 1 not in peers[2].averager.last_holders.awaited, "the new holder stays accepted"

@@ -1,9 +1,8 @@
 """A pass that stands still is reported and ends the peer. A slow one does neither."""
 
-from types import SimpleNamespace
-
 import pytest
 
+from swarm.averaging.gate import Gate
 from swarm.host import operations
 from swarm.peer.health.hang_watch import Computing, HangWatch
 from swarm.train.boundary import Boundary
@@ -11,9 +10,9 @@ from swarm.train.boundary import Boundary
 
 class Peer:
     def __init__(self):
-        self.averager = SimpleNamespace(is_stuck=False)
+        self.gate = Gate()
         self.events = []
-        self.watch = HangWatch(self.averager, self.events.append)
+        self.watch = HangWatch(self.gate, self.events.append)
         self.now = self.cpu_s = 0.0
         self.count = 0
 
@@ -29,9 +28,9 @@ def test_pass_that_stands_still_is_reported_and_later_ends_the_peer():
     peer = Peer()
     peer.works(1)
     peer.works(100)
-    assert peer.averager.is_stuck and "has stood still for 1:30" in peer.events[0].text and peer.watch.error is None
+    assert not peer.gate.may_serve() and "has stood still for 1:30" in peer.events[0].text and peer.watch.error is None
     peer.works(0)
-    assert not peer.averager.is_stuck and peer.events[1].is_over
+    assert peer.gate.may_serve() and peer.events[1].is_over
 
     peer = Peer()
     peer.works(600)
@@ -66,7 +65,7 @@ def test_other_long_work_is_not_reported(seconds, kind):
 def test_first_pass_that_hangs_ends_the_peer_too():
     peer = Peer()
     peer.works(1200, is_usual=False)
-    assert peer.averager.is_stuck and peer.watch.error is not None
+    assert not peer.gate.may_serve() and peer.watch.error is not None
 
 
 def test_night_of_sleep_during_a_pass_is_no_hang():

@@ -6,6 +6,7 @@ import math
 import pytest
 import torch
 
+from swarm.averaging.gate import Reason
 from swarm.checkpoint.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
 from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.config import RunConfig
@@ -15,6 +16,7 @@ from swarm.network.wire.records import LossRecord
 from swarm.peer.health.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
 from swarm.peer.health.loss_watch import LossWatch
 from swarm.peer.health.recovery import ALONE, COLLAPSED, FIRST_PAUSE_S, NO_CHECKPOINT, RECOVERED_STEPS, LossRecovery
+from swarm.train.schedule import TrainingSchedule
 from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of, warnings_of
 from tests.unit.store.support import write_into
 
@@ -29,7 +31,8 @@ class Watched:
         self.restored_loss = 3.0
         self.folder = parent / peer.name
         self.folder.mkdir(exist_ok=True)
-        self.recovery = LossRecovery(peer.averager, self.folder, text)
+        self.schedule = TrainingSchedule(peer.averager)
+        self.recovery = LossRecovery(peer.averager, self.schedule, self.folder, text)
         status = peer.status
         peer.status = lambda: status().model_copy(update={"health": self.recovery.health})
         peer.process.begin(self._run())
@@ -51,9 +54,11 @@ class Watched:
     async def _run(self):
         keeper = AmendmentKeeper(RunStore(self.folder), self.averager)
         while True:
-            reads = 0 in self.peer.holds and not self.averager.must_pause()
+            reads = 0 in self.peer.holds and self.averager.gate.may_read()
             self.show(self.restored_loss if self.is_rolled_back else self.loss, 10 * reads)
-            if self.averager.is_diverged:  # for good, so that tests can compare the restored weights
+            if self.averager.gate.is_held_for(
+                Reason.DIVERGED
+            ):  # for good, so that tests can compare the restored weights
                 self.peer.training = False
             await keeper.refresh()
             await asyncio.sleep(1)
@@ -98,14 +103,14 @@ def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, joi
         owner, other = await watch(swarm, 2, tmp_path)
         good = owner.save()
         await asyncio.sleep(3)
-        rate = other.averager.learning_rate()
+        rate = other.schedule.learning_rate()
         await collapse(owner, other, loss=5.0)
         assert owner.save().version > good.version
         await collapse(owner, other, loss=loss)
         for one in (owner, other):
             assert torch.equal(state_of(one.peer).weights, good.weights)
-            assert one.averager.learning_rate() == pytest.approx(rate / 4, rel=1e-3)
-            assert not one.averager.must_pause()
+            assert one.schedule.learning_rate() == pytest.approx(rate / 4, rel=1e-3)
+            assert one.averager.gate.may_read()
         assert load_amendment(RunStore(owner.folder)).changes.rollback_version == good.version
 
         for one in (owner, other):
@@ -125,15 +130,15 @@ def test_faulty_peer_pauses_alone_even_if_it_owns_the_run(tmp_path, count, fault
         peers[0].save()
         broken = peers.pop(faulty)
         await collapse(broken, seconds=10)
-        assert broken.averager.must_pause() and warnings_of(broken.peer)[-1] == ALONE
+        assert not broken.averager.gate.may_read() and warnings_of(broken.peer)[-1] == ALONE
         working = applier_of(broken.peer).layout.flatten(broken.peer.parameters)
         assert torch.allclose(working, state_of(broken.peer).weights)
-        assert not any(one.averager.must_pause() or one.averager.changes().number for one in peers)
+        assert not any(not one.averager.gate.may_read() or one.averager.changes().number for one in peers)
 
         broken.show(3.0, 0, later_s=FIRST_PAUSE_S)
-        assert not broken.averager.must_pause() and broken.averager.rate_factor < 1
+        assert broken.averager.gate.may_read() and broken.schedule.is_recovering
         broken.show(3.0, RECOVERED_STEPS + 5)
-        assert broken.averager.rate_factor == 1 and warnings_of(broken.peer)[-1] == "training has recovered"
+        assert not broken.schedule.is_recovering and warnings_of(broken.peer)[-1] == "training has recovered"
 
     play_live(scenario, join="invite")
 
@@ -151,14 +156,16 @@ def test_friends_wait_for_a_sleeping_owner_who_then_uses_their_newer_checkpoint(
         await collapse(first, second)
         for one in (first, second):
             one.show(9.0, 0, later_s=8 * 3600)
-            assert one.averager.must_pause() and COLLAPSED in warnings_of(one.peer) and one.recovery.error is None
+            assert (
+                not one.averager.gate.may_read() and COLLAPSED in warnings_of(one.peer) and one.recovery.error is None
+            )
         returned = swarm.restart(owner.peer)
         returned.training = False
         await asyncio.sleep(10)
         owner = Watched(returned, tmp_path, loss=9.0)
         await asyncio.sleep(25)
         for one in (owner, first, second):
-            assert torch.equal(state_of(one.peer).weights, good.weights) and not one.averager.must_pause()
+            assert torch.equal(state_of(one.peer).weights, good.weights) and one.averager.gate.may_read()
 
     play_live(scenario, join="invite")
 
@@ -179,7 +186,7 @@ def test_stages_are_rolled_back_from_their_own_checkpoints(tmp_path, owners_frag
         hidden.rename(friend.folder / "checkpoints")
         await asyncio.sleep(30)
         for one, state in zip(stages, good, strict=True):
-            assert torch.equal(state_of(one.peer).weights, state.weights) and not one.averager.must_pause()
+            assert torch.equal(state_of(one.peer).weights, state.weights) and one.averager.gate.may_read()
 
     play_live(scenario, join="invite", fragments=2)
 
@@ -190,7 +197,7 @@ def test_newcomer_is_judged_by_the_best_loss_on_the_same_text(tmp_path, text, pa
         await watch(swarm, 1, tmp_path)
         newcomer = Watched(swarm.add(), tmp_path, loss=9.0, text=text)
         await asyncio.sleep(15)
-        assert newcomer.averager.must_pause() == pauses
+        assert newcomer.averager.gate.may_read() != pauses
 
     play_live(scenario, join="invite")
 
@@ -211,7 +218,7 @@ def test_strangers_cannot_vote_an_open_run_into_a_rollback(tmp_path):
         owner, *strangers = await watch(swarm, 3, tmp_path)
         owner.save()
         await collapse(*strangers)
-        assert not owner.averager.must_pause() and not owner.averager.changes().number
+        assert owner.averager.gate.may_read() and not owner.averager.changes().number
 
     play_live(scenario)
 
@@ -246,7 +253,7 @@ def test_hard_rows_of_a_mixture_are_no_collapse(tmp_path, monkeypatch, phase):
 
     async def scenario(swarm):
         peer = Watched(swarm.add(), tmp_path)
-        peer.averager.must_pause = lambda: True  # it gets only the losses below
+        peer.averager.gate.hold(Reason.OTHER_TEXTS)  # it gets only the losses below
         monkeypatch.setattr(RunConfig, "all_phases", lambda run: [phase])
         assert peer.averager.context.run.train.batch_sequences < 8
         await asyncio.sleep(3)

@@ -14,7 +14,7 @@ from swarm.peer.join.company_file import load_company, save_company
 from swarm.peer.join.company_keeper import DEAF_S, CompanyKeeper
 from swarm.store.model_offer import StateProgress
 from tests.full_disk import FullDisk
-from tests.unit.averaging.test_company import IDS, ROUND_TOKENS, Room
+from tests.unit.averaging.test_company import IDS, ROUND_TOKENS, Room, awaited_names
 
 VERSION = 5
 BOB = {IDS["bob"]: "bob"}
@@ -100,7 +100,7 @@ class Resumed:
     ],
 )
 def test_mailbox_ends_the_wait_only_if_this_peer_has_the_newest_work(tmp_path, peers, mailbox, awaited):
-    assert Resumed(tmp_path, peers, mailbox).context.awaited_company == awaited
+    assert awaited_names(Resumed(tmp_path, peers, mailbox).context) == awaited
 
 
 def test_mailbox_that_comes_back_ends_the_wait_and_the_work_is_not_lost_meanwhile(tmp_path):

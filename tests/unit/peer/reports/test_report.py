@@ -42,7 +42,7 @@ class Links:
 
 def told(trainer: Any, *others: Status, data_parallel: Any = None, **more: Any) -> Any:
     network = SimpleNamespace(endpoint=Links())
-    node: Any = SimpleNamespace(trainer=trainer, averager=None, run_view=None, network=network, swarm_tokens=lambda: 9)
+    node: Any = SimpleNamespace(trainer=trainer, schedule=None, run_view=None, network=network, swarm_tokens=lambda: 9)
     return report.progress_event(node, others, data_parallel, **more)
 
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import torch
 from transformers import AttentionInterface
 
+from swarm.averaging.gate import Gate
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.model.compute import split_bf16
 from swarm.train.held_model import CPU, build_held_model
@@ -23,6 +24,7 @@ from tests.unit.train.step.cases import RATE, STEPS
 class Books:
     def __init__(self):
         self.told = []
+        self.gate = Gate()
         self.discards = defaultdict(int)
         self.standby = SimpleNamespace(duty="training")
 
@@ -56,7 +58,8 @@ class Holder:
         self.step = TrainingStep(held.stage, held.fragments, run, **options)
         self.books = Books()
         self.compute = stage_compute(self.step, uses_trees=True)
-        self.updates = Updates(run, self.step.fragments, self.books, before_write=self.compute.before_write)
+        self.updates = Updates(run, self.step.fragments, self.books, self.books)
+        self.books.context = self.compute  # it is told of writes
         size = OwnStep(run, held.model.config.hidden_size, most_rows=mode.step_sequences)
         self.steps = steps_class(run)(run, self.updates, self.compute, self.books, size)
         self.compute.gradients.subscribe(self.steps.step_due)

@@ -1,0 +1,19 @@
+"""What the lower layers of averaging may know of the fragments that a peer holds. `HeldFragments` documents it."""
+
+from collections.abc import Collection
+from typing import Protocol
+
+from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.model_rank import OwnModel
+from swarm.averaging.state.global_state import GlobalState
+
+
+class Holdings(OwnModel, Collection[int], Protocol):
+    """As a collection, it has the indices of the fragments that the peer holds or is downloading."""
+
+    def appliers(self) -> list[CommitApplier]: ...
+    def served(self) -> list[int]: ...
+    def states(self) -> list[GlobalState]: ...
+    def followed_states(self) -> list[GlobalState]: ...
+    def has_room_for(self, fragment: int) -> bool: ...
+    def follow_rounds(self, follows: bool) -> None: ...
