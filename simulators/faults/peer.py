@@ -203,7 +203,7 @@ class Peer(Endpoint):
             retention=keep,
             spool=self.disk.spool,
             saved=SimulatedStates(self.disk.spool, self.disk.files, self.disk.in_checkpoints),
-            nonce=lambda: f"{around.rng.getrandbits(64):016x}",
+            nonces=around.rng,
             trusted=self._trusted,
             colleagues=SavedColleagues(self.disk),
             precautions=self.precautions,

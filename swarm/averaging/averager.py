@@ -476,7 +476,7 @@ class Averager(RunView):
         fragment.tidy_snapshots()
 
         # Learn from the round before leaving it. The reducers of a replayed commit have dropped its inputs.
-        seconds = rounds.member.seconds_in(proposal.id)
+        seconds = fragment.applier.attendance.seconds_in(proposal.id)
         rounds.last_round_s = seconds or 0.0
         if seconds is not None:
             rounds.member.stragglers.record_round(seconds)

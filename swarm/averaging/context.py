@@ -6,7 +6,6 @@ import errno
 import logging
 import math
 import random
-import secrets
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
@@ -38,6 +37,7 @@ from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
 from swarm.host.spool import MemorySpool, Spool
 from swarm.network.access.peer_names import PeerNames
 from swarm.network.access.reputation import Reputation
+from swarm.network.wire.background_tasks import TaskSet
 from swarm.network.wire.keys import Keypair
 from swarm.store.server import Server
 
@@ -98,8 +98,8 @@ class RoundContext:
     retention: Retention = FULL_RETENTION
     trusted: Collection[str] = ()
     """ids of the peers in this one's join command; its own if it begins the run"""
-    nonce: Callable[[], str] = lambda: secrets.token_hex(8)
-    """16 hex digits that make a proposal unlike any other"""
+    nonces: random.Random = field(default_factory=random.SystemRandom)
+    """This draws the bits that make a proposal unlike any other."""
     chance: random.Random = field(default_factory=random.SystemRandom)
     """All random decisions of this peer. They include what it checks, so they must be unpredictable"""
     spool: Spool = field(default_factory=MemorySpool)
@@ -127,7 +127,7 @@ class RoundContext:
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     rosters: dict[int, Roster | None] = field(init=False, default_factory=dict)
     """the newest known roster of each fragment that this peer holds (averaging/seats/standby.py)"""
-    tasks: set[asyncio.Future[Any]] = field(default_factory=set)
+    tasks: TaskSet = field(default_factory=TaskSet)
     applying: asyncio.Semaphore = field(init=False)
     """limits how many fragments apply a commit at the same time: each takes memory for a while"""
     lone_token_s: float = field(init=False, default=0.0)
@@ -146,7 +146,7 @@ class RoundContext:
         self.reputation = Reputation(self.emit, names=self.names)
         self.work_report = WorkReport(me, self.names, self.emit)
         self.discards = DiscardReport(self.emit)
-        self.delays = LineDelays(self.endpoint, self.directory, self.spawn)
+        self.delays = LineDelays(self.endpoint, self.directory, self.tasks)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
         self._weight_user: WeightUser | None = None
         self._journal: ContributionJournal | None = None
@@ -234,10 +234,7 @@ class RoundContext:
 
     def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start work in the background. It is cancelled when the peer stops."""
-        task = asyncio.create_task(coroutine)
-        self.tasks.add(task)
-        task.add_done_callback(self.tasks.discard)
-        return task
+        return self.tasks.spawn(coroutine)
 
     def schedule_at_boundary(self, function: Callable[[], object]) -> None:
         """Run `function` at the next boundary, without waiting for it. A failure is logged."""

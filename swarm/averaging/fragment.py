@@ -91,8 +91,6 @@ class FragmentAverager:
             start_is_valid=start_is_valid,
             is_large=is_large(state),
             model_rank=ModelRank(context, holdings),
-            gets_results_pushed=lambda proposal_id: self.rounds.member.gets_results_pushed(proposal_id),
-            seconds_in=lambda proposal_id: self.rounds.member.seconds_in(proposal_id),
             on_applied=partial(on_applied, self),
         )
         self.rounds = FragmentRounds(context, self.applier, holdings)

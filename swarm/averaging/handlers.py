@@ -170,7 +170,7 @@ class RequestHandlers(ObjectSource):
         directory.add_gossip([c for c in invitation.contacts if c.peer_id in proposal.members], source=opener)
         if self._introducing is None or self._introducing.done():  # one at a time, or proposals could flood the DHT
             self._introducing = self._context.spawn(directory.contact_by_id(proposal.members, source=opener))
-        return await fragment.rounds.member.take_part(proposal)
+        return await fragment.rounds.take_part(proposal)
 
     async def _on_coming(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         self._fragment(header).rounds.opener.invitations.on_coming(header.get("id"), link.peer_id)

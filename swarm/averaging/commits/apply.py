@@ -15,6 +15,7 @@ import torch
 
 from swarm.averaging.commits import fork_choice
 from swarm.averaging.commits.amendments import amended_state
+from swarm.averaging.commits.attendance import Attendance
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.known_peers import KnownPeers
 from swarm.averaging.commits.messages import Commit
@@ -58,8 +59,7 @@ def max_claimed_tokens(run: RunConfig) -> int:
 class CommitApplier:
     """Applies the commits of one fragment.
 
-    `gets_results_pushed(proposal id)` says whether reducers push the results of that proposal to this peer.
-    `seconds_in` says how long it has been a member of it. `on_applied` gets each applied commit and its base."""
+    `on_applied` gets each applied commit and its base. `model_rank` ranks the histories of a large fragment."""
 
     def __init__(
         self,
@@ -72,8 +72,6 @@ class CommitApplier:
         start_is_valid: bool = True,
         is_large: bool = False,
         model_rank: ModelRank | None = None,
-        gets_results_pushed: Callable[[str], bool] = lambda proposal_id: False,
-        seconds_in: Callable[[str], float | None] = lambda proposal_id: None,
         on_applied: Callable[[Commit, GlobalState], None] = lambda commit, base: None,
     ) -> None:
         self.fragment, self.layout, self.ledger = fragment, layout, ledger
@@ -89,14 +87,14 @@ class CommitApplier:
         """The state is not what its commits make. It is not served, and a download replaces it"""
         self._damage = DamageCheck()
         self._damage.record(ledger.state)
-        self._seconds_in = seconds_in
+        self.attendance = Attendance()
         self.roster_before: Roster | None = None
         """under which the commit was made that was applied last"""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
         self.known = KnownPeers(context, ledger, history, self.voters)
         result_log = ResultLog(context.spool, fragment, ledger.state.num_bytes, context.precautions)
-        self.results = ResultFetcher(context, layout, result_log, gets_results_pushed)
+        self.results = ResultFetcher(context, layout, result_log, self.attendance)
         self.context, self._on_applied = context, on_applied
         self.last_apply_s = 0.0
         """From the arrival of the newest commit until it was applied"""
@@ -183,7 +181,7 @@ class CommitApplier:
         clock = asyncio.get_running_loop().time
         asked_at = clock()
         if began_at is None:
-            began_at = asked_at - (self._seconds_in(commit.proposal.id) or 0.0)
+            began_at = asked_at - (self.attendance.seconds_in(commit.proposal.id) or 0.0)
         commit.check(self.layout.num_blocks, max_claim=self.max_claimed_tokens)
         async with self._lock:
             if self._refused[0] == commit.hash and self._refused[1] >= asked_at:

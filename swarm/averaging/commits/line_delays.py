@@ -8,12 +8,12 @@ that ignores rounds, and shows at once when the line is free again. Healthy swar
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Coroutine, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import Any
 
 from swarm.averaging.network import Directory, Messenger
 from swarm.errors import NetworkError
+from swarm.network.wire.background_tasks import TaskSet
 
 PROMPT_S = 1.0
 """The shortest deadlines of a round have room for a round trip of this length"""
@@ -31,12 +31,10 @@ class _DelayProbe:
 class LineDelays:
     """Shared by all fragments of a peer. Use it only on the network's event loop."""
 
-    def __init__(
-        self, endpoint: Messenger, directory: Directory, spawn: Callable[[Coroutine[Any, Any, None]], object]
-    ) -> None:
+    def __init__(self, endpoint: Messenger, directory: Directory, tasks: TaskSet) -> None:
         self._endpoint = endpoint
         self._directory = directory
-        self._spawn = spawn
+        self._tasks = tasks
         self._probes: dict[str, _DelayProbe] = {}
 
     def measure(self, peers: Iterable[str]) -> None:
@@ -44,7 +42,7 @@ class LineDelays:
         for peer_id in peers:
             if peer_id not in self._probes and peer_id in self._directory.alive():
                 self._probes[peer_id] = _DelayProbe(began_at=_now(), sent_at=_now())
-                self._spawn(self._probe_while_slow(peer_id))
+                self._tasks.spawn(self._probe_while_slow(peer_id))
 
     def delay_s(self, peer_id: str) -> float:
         """The round-trip time to a peer, or 0 unless it is known to be slow."""

@@ -393,3 +393,13 @@ def make_commit(
 
 def _signed(kind: str, *content: object) -> bytes:
     return f"swarm {kind}\0".encode() + _canonical_json(content).encode()
+
+
+ContributorTokens = tuple[tuple[int, int], ...]
+"""These are the member number and the tokens of each contributor to a round, in the order of the members."""
+
+
+def contributors_of(answers: dict[int, int]) -> ContributorTokens:
+    """The contributors of a round with their tokens, sorted by id. `answers`: member -> tokens. A member with none is
+    no contributor."""
+    return tuple((member, tokens) for member, tokens in sorted(answers.items()) if tokens > 0)

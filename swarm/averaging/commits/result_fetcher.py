@@ -3,11 +3,12 @@
 import asyncio
 import hashlib
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from functools import partial
 
 import torch
 
+from swarm.averaging.commits.attendance import Attendance
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.context import RoundContext
@@ -32,11 +33,11 @@ PUSH_CHECK_S = 0.5
 
 
 class ResultFetcher:
-    def __init__(
-        self, context: RoundContext, layout: FragmentLayout, log: ResultLog, gets_results_pushed: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, context: RoundContext, layout: FragmentLayout, log: ResultLog, attendance: Attendance) -> None:
         self.log = log
-        self._context, self._layout, self._gets_results_pushed = context, layout, gets_results_pushed
+        self._context = context
+        self._layout = layout
+        self._attendance = attendance
         self._held: dict[int, tuple[str, Blob]] = {}
         """part -> (hash, bytes) of its newest result"""
 
@@ -48,7 +49,7 @@ class ResultFetcher:
         """The result of each part: the bytes that its reducer has signed for."""
         proposal = commit.proposal
         held = dict(self._held.values())
-        if self._gets_results_pushed(proposal.id):
+        if proposal.id in self._attendance.expected:
             # reducers send them to all members at once: what is still missing after that was lost on its way
             size = sum(self.part_bytes(proposal, part) for part in proposal.parts)
             limit_s = min(proposal.push_s, PUSHED_S + size / SLOW_BYTES_PER_S)

@@ -7,7 +7,6 @@ round and not two halves.
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 
 from swarm.averaging.commits.apply import CommitApplier
+from swarm.averaging.commits.attendance import JoinedRound
 from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.commits.messages import (
     BUSY_REASON,
@@ -22,6 +22,7 @@ from swarm.averaging.commits.messages import (
     Contributor,
     PartResult,
     RoundProposal,
+    contributors_of,
     member_message,
     push_message,
 )
@@ -31,12 +32,11 @@ from swarm.averaging.decisions.shares import MAX_SHARE
 from swarm.averaging.round import admission
 from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.in_parts import ContributionEncoder
-from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
-from swarm.averaging.round.stragglers import Stragglers
-from swarm.averaging.round.uplinks import RoundUplinks
+from swarm.averaging.round.inbox import ResultInbox
+from swarm.averaging.round.reducer import PartReducer
+from swarm.averaging.round.timing import RoundTiming
 from swarm.averaging.state import policy
 from swarm.averaging.state.contribution import OfferedContribution
-from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec.quantise import ValuesNotFinite
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.events import Warning
@@ -53,48 +53,22 @@ MAX_TAKEN = 256
 """the newest proposals of one version are remembered. More are not refused, or one peer could stop all rounds"""
 
 
-@dataclass
-class _Current:
-    """The round that this peer is in. Until it ends, this peer leaves it only for a better-ranked opener."""
-
-    proposal: RoundProposal
-    began: float
-    until: float
-    pushing: list[asyncio.Task[None]] = field(default_factory=list)
-    sent: dict[tuple[str, int], tuple[dict[str, Any], Blob]] = field(default_factory=dict)
-    """(reducer, part) -> a push that has left this peer"""
-    reduced_parts: set[int] = field(default_factory=set)
-    is_overdue: bool = False
-    """its opener has timed out, and that was recorded"""
-
-
 class Member:
-    """Contributes this peer's drift of one fragment to the rounds that it joins.
+    """Contributes this peer's drift of one fragment to the rounds that it joins."""
 
-    `usual_push_s()`: the time this peer would give the members of its own proposal. `on_joined(proposal id)` is called
-    when this peer has joined a proposal, and so has left any other; `on_result` when a reducer, which may be this peer,
-    has made the result of a part."""
-
-    def __init__(
-        self,
-        context: RoundContext,
-        applier: CommitApplier,
-        holdings: Holdings,
-        *,
-        on_joined: Callable[[str], None],
-        on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
-        usual_push_s: Callable[[], float],
-    ) -> None:
+    def __init__(self, context: RoundContext, applier: CommitApplier, holdings: Holdings) -> None:
         self._context = context
         self._applier = applier
         self._holdings = holdings
-        self._fragment, self._me = applier.fragment, context.keypair.peer_id
-        self._layout: FragmentLayout = applier.layout
-        self.reducer = PartReducer(context, applier, is_current=self._is_current, on_result=self._has_result)
-        self._on_joined, self._on_result, self._usual_push_s = on_joined, on_result, usual_push_s
-        self.stragglers = Stragglers(applier)
-        self.uplinks = RoundUplinks(applier)
-        self._current: _Current | None = None
+        self._fragment = applier.fragment
+        self._layout = applier.layout
+        self._attendance = applier.attendance
+        self._me = context.keypair.peer_id
+        self.timing = RoundTiming(applier)
+        self.stragglers = self.timing.stragglers
+        self.uplinks = self.timing.uplinks
+        self.inbox = ResultInbox(applier, self.timing)
+        self.reducer = PartReducer(context, applier, self.inbox)
         self._joined: dict[str, tuple[int, asyncio.Task[dict[str, Any]]]] = {}
         """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)"""
         self._was_broken = False
@@ -152,7 +126,7 @@ class Member:
         if admission.has_too_many_guests(self._context, self._applier.ledger.state, proposal):
             return "too many of its members have no seat"
         if not self.stragglers.delay_every_round() and self._patience.refuses(
-            proposal.opener, version=proposal.version, limit_s=self._patience_s(proposal), now=now
+            proposal.opener, version=proposal.version, limit_s=self.timing.patience_s(proposal), now=now
         ):
             return "its last round did not finish"
         allowed = [proposal.opener, *self._applier.known.proven(proposal.members)]
@@ -179,71 +153,55 @@ class Member:
         leaders = policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
         return any(self._applier.known.may_lead(p) and not self._context.reputation.is_caught(p) for p in leaders)
 
-    def _patience_s(self, proposal: RoundProposal) -> float:
-        """How long this peer stays in one opener's rounds of a version, including retries. It uses this peer's own
-        timeout for contributions if that is shorter than that of an opener which the run does not trust."""
-        push_s = proposal.push_s
-        if not self._context.run.trusts(proposal.opener):
-            usual_s = max(self._usual_push_s(), self.uplinks.deadline_s(proposal.reducers, proposal.members))
-            push_s = min(push_s, usual_s + self.stragglers.extra_s(proposal.members))
-        return 2 * push_s + 4.0
-
     def in_round(self) -> bool:
-        """Whether this peer is in a round whose opener is alive."""
-        if self._current is None:
+        """Return whether this peer is in a round whose opener is alive."""
+        current = self._attendance.current
+        if current is None:
             return False
+        opener = current.proposal.opener
         now = asyncio.get_running_loop().time()
-        if now >= self._current.until + self.stragglers.extra_s([self._current.proposal.opener]):
-            if not self._current.is_overdue:
-                self._current.is_overdue = True
-                if self._current.proposal.opener != self._me:
-                    self._patience.pause(self._current.proposal.opener, now)
-            return False
-        opener = self._current.proposal.opener
-        return opener == self._me or self._context.endpoint.is_responsive(opener)
+        if now < current.until + self.stragglers.extra_s([opener]):
+            return opener == self._me or self._context.endpoint.is_responsive(opener)
+        if not current.is_overdue:
+            current.is_overdue = True
+            if opener != self._me:
+                self._patience.pause(opener, now)
+        return False
+
+    def would_join(self, proposal: RoundProposal) -> bool:
+        """Return whether `take_part` would make this peer leave its current round for that proposal."""
+        return proposal.id not in self._joined and (proposal.id, proposal.opener) not in self._over
 
     @property
     def proposal(self) -> RoundProposal | None:
         """The proposal that this peer has joined last, until it is aborted or its version is committed."""
-        return self._current.proposal if self._current is not None else None
-
-    def seconds_in(self, proposal_id: str) -> float | None:
-        """How long this peer has been in that proposal; None if it is not in it."""
-        if self._current is None or self._current.proposal.id != proposal_id:
-            return None
-        return asyncio.get_running_loop().time() - self._current.began
-
-    def gets_results_pushed(self, proposal_id: str) -> bool:
-        """Whether this peer expects the reducers of that proposal to push their results to it."""
-        return self.reducer.proposal(proposal_id) is not None
-
-    def _is_current(self, proposal_id: str) -> bool:
-        return self._current is not None and self._current.proposal.id == proposal_id
+        return self._attendance.current.proposal if self._attendance.current is not None else None
 
     def abort(self, proposal_id: object, *, by: str) -> None:
         """Handle an abort by the opener. Nothing was committed, so the drift is unchanged."""
         if isinstance(proposal_id, str) and len(proposal_id) <= MAX_ID:
             self._over.append((proposal_id, by))
-        current = self._current
+        current = self._attendance.current
         if current is not None and current.proposal.id == proposal_id and current.proposal.opener == by:
             self._give_up_current()
 
     def _give_up_current(self) -> None:
         """Leave the current round, which has failed. A commit may be on its way all the same, so what was sent is kept.
         Everything else is dropped, or repeated failures would fill the memory."""
-        if self._current is not None:
-            proposal_id = self._current.proposal.id
+        if self._attendance.current is not None:
+            proposal_id = self._attendance.current.proposal.id
             self._leave_current()
             self.reducer.drop_contributions(proposal_id)
 
     def _leave_current(self) -> None:
-        if self._current is None:
+        current = self._attendance.current
+        if current is None:
             return
-        for pushing in self._current.pushing:
+        for pushing in current.pushing:
             pushing.cancel()  # else it would delay the next round
-        proposal, after_s = self._current.proposal, asyncio.get_running_loop().time() - self._current.began
-        self._patience.left(proposal.opener, version=proposal.version, after_s=after_s)
-        self._current = None
+        after_s = asyncio.get_running_loop().time() - current.began
+        self._patience.left(current.proposal.opener, version=current.proposal.version, after_s=after_s)
+        self._attendance.current = None
 
     async def take_part(self, proposal: RoundProposal) -> dict[str, Any]:
         """Contribute to a proposal. Returns the answer to the opener once the drift is encoded; its bytes follow.
@@ -254,11 +212,10 @@ class Member:
         if proposal.id not in self._joined:
             if (proposal.id, proposal.opener) in self._over:
                 raise PeerRefused(OVER)
-            self._on_joined(proposal.id)
             self._give_up_current()
             now = asyncio.get_running_loop().time()
-            current = _Current(proposal, now, now + self._patience_s(proposal))
-            self._current = current
+            current = JoinedRound(proposal, now, now + self.timing.patience_s(proposal))
+            self._attendance.current = current
             self.count_opener(proposal)
             contributing = self._context.spawn(self._contribute(current))
             self._joined[proposal.id] = proposal.version, contributing
@@ -272,7 +229,7 @@ class Member:
         transfer_s = self.uplinks.usual_s(proposal)
         self._context.queue.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
 
-    async def _contribute(self, current: _Current) -> dict[str, Any]:
+    async def _contribute(self, current: JoinedRound) -> dict[str, Any]:
         """A member's column of the diagram in protocol.py: copy the drift, encode and push it, and answer the opener.
 
         Raises PeerRefused if the proposal ends before all parts are encoded."""
@@ -299,11 +256,11 @@ class Member:
             if at_boundary:  # each wave would wait for a microbatch
                 waves = [[*chain(*waves)]]
             for wave in waves:
-                if self._current is not current:
+                if self._attendance.current is not current:
                     raise PeerRefused(OVER)
                 encode = partial(self._encode, proposal, make_encoder, wave, is_last=wave is waves[-1])
                 encoded = await self._compute(encode, at_boundary=at_boundary)
-                if self._current is current:  # another round may have come first
+                if self._attendance.current is current:  # another round may have come first
                     self._push_all(current, contribution.tokens, encoded)
         except ValuesNotFinite:
             self._discard_broken_drift()
@@ -339,13 +296,13 @@ class Member:
                 )
             )
 
-    def _offer_drift(self, current: _Current) -> OfferedContribution:
+    def _offer_drift(self, current: JoinedRound) -> OfferedContribution:
         """Raises PeerRefused if the proposal has ended, or if this peer has moved to another version, whose drift does
         not belong to this round."""
         proposal, ledger = current.proposal, self._applier.ledger
 
         def check() -> None:
-            if self._current is not current or ledger.state.digest != proposal.base:
+            if self._attendance.current is not current or ledger.state.digest != proposal.base:
                 raise PeerRefused(OVER)
 
         limit = self._applier.max_claimed_tokens
@@ -360,14 +317,14 @@ class Member:
             self._applier.ledger.mark_sent(proposal.id, encoder.sent().decode)
         return encoded
 
-    def _push_all(self, current: _Current, tokens: int, encoded: Mapping[int, Blob]) -> None:
+    def _push_all(self, current: JoinedRound, tokens: int, encoded: Mapping[int, Blob]) -> None:
         proposal_id = current.proposal.id
         for index, data in encoded.items():
             signature = self._context.keypair.sign(push_message(proposal_id, index, tokens, sha256_of(data))).hex()
             header = dict(fragment=self._fragment, id=proposal_id, part=index, tokens=tokens, signature=signature)
             current.pushing.append(self._context.spawn(self._push(current, header, data)))
 
-    async def _push(self, current: _Current, header: dict[str, Any], data: Blob) -> None:
+    async def _push(self, current: JoinedRound, header: dict[str, Any], data: Blob) -> None:
         proposal = current.proposal
         reducer = proposal.reducer_of(proposal.parts[header["part"]])
         clock = asyncio.get_running_loop().time
@@ -387,7 +344,7 @@ class Member:
 
     async def resend(self, header: dict[str, Any], *, reducer: str) -> None:
         """Repeat a push that its reducer lacks, but only once. Raises NetworkError."""
-        current, part = self._current, header.get("part")
+        current, part = self._attendance.current, header.get("part")
         if current is None or current.proposal.id != header.get("id") or type(part) is not int:
             return
         if push := current.sent.pop((reducer, part), None):
@@ -410,23 +367,14 @@ class Member:
         if self._context.results.put(self._context.hold(data)) != result.hash:
             raise BadMessage("a result that does not match its hash")
         parsed = [records.parse(Contributor, item) for item in raw]
-        self._has_result(proposal, index, contributors_of({c.member: c.tokens for c in parsed}), result)
-
-    def _has_result(
-        self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
-    ) -> None:
-        data = self._context.results.get(result.hash)
-        if data is not None and self._is_current(proposal.id):
-            self._applier.results.hold(part, data, result.hash)
-        current = self._current if self._is_current(proposal.id) else None
-        if current is not None and self._applier.is_large and part not in current.reduced_parts:
-            current.reduced_parts.add(part)  # the round's bytes advance
-            current.until = max(current.until, asyncio.get_running_loop().time() + self._patience_s(proposal))
-        self._on_result(proposal, part, contributors, result)
+        self.inbox.add(proposal, index, contributors_of({c.member: c.tokens for c in parsed}), result)
 
     def leave_version(self, commit: Commit) -> None:
         """Leave all rounds up to the version of the applied commit."""
         self._joined = {key: taken for key, taken in self._joined.items() if taken[0] > commit.proposal.version}
-        if self._current is not None and self._current.proposal.version <= commit.proposal.version:
+        if (
+            self._attendance.current is not None
+            and self._attendance.current.proposal.version <= commit.proposal.version
+        ):
             self._leave_current()
         self._patience.forgive(commit.proposal.opener, version=commit.proposal.version)

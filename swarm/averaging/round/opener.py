@@ -9,14 +9,20 @@ import contextlib
 import logging
 
 from swarm.averaging.commits.apply import CommitApplier
-from swarm.averaging.commits.messages import Commit, Contributor, Part, RoundProposal, make_commit
+from swarm.averaging.commits.messages import (
+    Commit,
+    Contributor,
+    ContributorTokens,
+    Part,
+    RoundProposal,
+    contributors_of,
+    make_commit,
+)
 from swarm.averaging.commits.result_fetcher import OversizedResult
 from swarm.averaging.context import RoundContext
 from swarm.averaging.round.admission import seating_for
-from swarm.averaging.round.deadlines import RoundDeadlines
 from swarm.averaging.round.invitations import Invitations
 from swarm.averaging.round.member import Member
-from swarm.averaging.round.reducer import ContributorTokens, contributors_of
 from swarm.averaging.round.results import ResultCollector
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout
@@ -44,9 +50,9 @@ class Opener:
         """members that were slow at a proposal since this peer's last commit, so that each can abort only one"""
         self._announced = ""
         """id of the newest proposal whose commit this peer has sent out"""
-        self.deadlines = RoundDeadlines(member.uplinks.contribution_bytes, applier.slowest_compute_s)
+        self.deadlines = member.timing.deadlines
         self.invitations = Invitations(context, applier, self.deadlines, member.stragglers)
-        self.result_collector = ResultCollector(context, member.reducer, is_large=applier.is_large)
+        self.result_collector = ResultCollector(context, member.reducer, member.inbox, is_large=applier.is_large)
         self._attempting: tuple[str, asyncio.Task[tuple[Commit | None, set[str]]]] | None = None
 
     async def open(
@@ -61,7 +67,7 @@ class Opener:
             stragglers = self._member.stragglers.among([self._me, *members])
             reducers = [peer_id for peer_id in reducers if peer_id not in stragglers]
             proposal = self._make_proposal(members, reducers)
-            self.result_collector.begin(proposal)
+            self._member.inbox.collect_for(proposal)
             attempt = asyncio.ensure_future(self._attempt(proposal))
             self._attempting = proposal.id, attempt
             try:
@@ -120,7 +126,7 @@ class Opener:
             base=state.digest,
             members=everyone,
             parts=parts,
-            nonce=self._context.nonce(),
+            nonce=f"{self._context.nonces.getrandbits(64):016x}",
             push_s=min(push_s + extra_s, policy.MAX_WAIT_S),
             bits=policy.round_bits(run, state.tokens, alone=not members),
             crowded=self._crowded,

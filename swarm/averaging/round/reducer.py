@@ -21,9 +21,11 @@ from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
+    ContributorTokens,
     Part,
     PartResult,
     RoundProposal,
+    contributors_of,
     is_signed_push,
     result_message,
 )
@@ -32,6 +34,7 @@ from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import in_parts
+from swarm.averaging.round.inbox import ResultInbox
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
 from swarm.averaging.state import contributor_history, result_size, vectors
 from swarm.averaging.state.agreement import COSINE_UNIT
@@ -48,15 +51,6 @@ PROPOSAL_KNOWN_S = 10.0
 """how long a contribution waits for its proposal, since the reducer may have to catch up first"""
 KEPT_PROPOSALS = 8
 IN_OTHER_ROUND = "busy with another round"
-
-ContributorTokens = tuple[tuple[int, int], ...]
-"""(member, tokens) of each contributor, by member"""
-
-
-def contributors_of(answers: dict[int, int]) -> ContributorTokens:
-    """The contributors of a round with their tokens, sorted by id. `answers`: member -> tokens. A member with none is
-    no contributor."""
-    return tuple((member, tokens) for member, tokens in sorted(answers.items()) if tokens > 0)
 
 
 @dataclass(frozen=True)
@@ -84,21 +78,14 @@ class _Gathered:
 
 
 class PartReducer:
-    """Reduces the parts of one fragment that are assigned to this peer, in any proposal.
+    """Reduces the parts of one fragment that are assigned to this peer, and puts their results into `inbox`."""
 
-    `is_current(proposal id)` says whether this peer takes part in that proposal. `on_result` is called with each result
-    made here."""
-
-    def __init__(
-        self,
-        context: RoundContext,
-        applier: CommitApplier,
-        *,
-        is_current: Callable[[str], bool],
-        on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
-    ) -> None:
-        self._context, self._applier, self._layout = context, applier, applier.layout
-        self._is_current, self._on_result = is_current, on_result
+    def __init__(self, context: RoundContext, applier: CommitApplier, inbox: ResultInbox) -> None:
+        self._context = context
+        self._applier = applier
+        self._layout = applier.layout
+        self._attendance = applier.attendance
+        self._inbox = inbox
         self._gathered: dict[str, _Gathered] = {}
         self._changed = asyncio.Condition()
         self._feedback: dict[tuple[int, int], Feedback] = {}
@@ -110,8 +97,9 @@ class PartReducer:
         """Take contributions to `proposal` from now on: this peer takes part in it."""
         if proposal.id not in self._gathered:
             while len(self._gathered) >= KEPT_PROPOSALS:
-                del self._gathered[next(iter(self._gathered))]
+                self._forget(next(iter(self._gathered)))
             self._gathered[proposal.id] = _Gathered(proposal)
+            self._attendance.expected.add(proposal.id)
         async with self._changed:
             self._changed.notify_all()
 
@@ -144,7 +132,7 @@ class PartReducer:
         gathered = self._gathered.get(proposal_id)
         if gathered is None:
             raise PeerRefused("that proposal is over")
-        if not self._is_current(proposal_id):
+        if self._attendance.joined(proposal_id) is None:
             raise PeerRefused(IN_OTHER_ROUND)
         proposal = gathered.proposal
         part_index, part = self._my_part(proposal, header.get("part"))
@@ -176,7 +164,7 @@ class PartReducer:
         gathered = self._gathered.get(str(header.get("id")))
         if gathered is None or asker != gathered.proposal.opener:
             raise PeerRefused("this peer does not know that proposal, or the asker did not open it")
-        if not self._is_current(gathered.proposal.id):
+        if self._attendance.joined(gathered.proposal.id) is None:
             raise PeerRefused(IN_OTHER_ROUND)
         proposal, raw = gathered.proposal, header.get("contributors")
         index, _ = self._my_part(proposal, header.get("part"))
@@ -208,7 +196,7 @@ class PartReducer:
             if (index, contributors) in gathered.results:
                 return gathered.results[index, contributors].result
             proposal = gathered.proposal
-            if not self._is_current(proposal.id):
+            if self._attendance.joined(proposal.id) is None:
                 raise PeerRefused(IN_OTHER_ROUND)
             _, part = self._my_part(proposal, index)
             span, num_values = (part.start, part.end), (part.end - part.start) * BLOCK_VALUES
@@ -257,7 +245,7 @@ class PartReducer:
                 hash=result_hash, signature=signature, worksheet=listed, kept=kept, supported=supported, cosines=cosines
             )
             gathered.results[index, contributors] = _Reduced(result, left, worksheet)
-        self._on_result(proposal, index, contributors, result)
+        self._inbox.add(proposal, index, contributors, result)
         header = {
             "fragment": self._applier.fragment,
             "id": proposal.id,
@@ -344,9 +332,13 @@ class PartReducer:
                 }
             self.archive.expire_later(commit.proposal.id)
         for key in [key for key, other in self._gathered.items() if other.proposal.version <= commit.proposal.version]:
-            del self._gathered[key]
+            self._forget(key)
             if key != commit.proposal.id:
                 self.archive.drop(key)
+
+    def _forget(self, proposal_id: str) -> None:
+        del self._gathered[proposal_id]
+        self._attendance.expected.remove(proposal_id)
 
     async def _comes_to(self, condition: Callable[[], bool], limit_s: float) -> bool:
         """Wait until `condition` holds after something has arrived. Returns False on timeout."""

@@ -5,12 +5,12 @@ import contextlib
 import logging
 from collections.abc import Sequence
 
-from swarm.averaging.commits.messages import Contributor, PartResult, RoundProposal
+from swarm.averaging.commits.messages import ContributorTokens, PartResult, RoundProposal
 from swarm.averaging.context import RoundContext
-from swarm.averaging.round.reducer import ContributorTokens, PartReducer
+from swarm.averaging.round.inbox import ResultInbox, is_signed
+from swarm.averaging.round.reducer import PartReducer
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.wire import records
-from swarm.network.wire.keys import verify
 
 REDUCTIONS = 3
 """times that the reducers are asked for a result without the members that are missing"""
@@ -25,26 +25,14 @@ class ResultCollector:
 
     With `is_large`, the deadline begins again with the result of each part."""
 
-    def __init__(self, context: RoundContext, reducer: PartReducer, *, is_large: bool = False) -> None:
-        self._is_large = is_large
-        self._context, self._reducer, self._me = context, reducer, context.keypair.peer_id
-        self._proposal_id = ""
-        self._results: dict[int, dict[ContributorTokens, PartResult]] = {}
-        """part -> contributors -> the result that its reducer has made of their contributions"""
-        self._result_came = asyncio.Event()
-
-    def begin(self, proposal: RoundProposal) -> None:
-        """Accept only results of this proposal from now on."""
-        self._proposal_id = proposal.id
-        self._results.clear()
-
-    def on_result(
-        self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
+    def __init__(
+        self, context: RoundContext, reducer: PartReducer, inbox: ResultInbox, *, is_large: bool = False
     ) -> None:
-        """Record a reducer's result. It is ignored without the reducer's signature, which the commit needs."""
-        if proposal.id == self._proposal_id and is_signed(proposal, part, contributors, result):
-            self._results.setdefault(part, {})[contributors] = result
-            self._result_came.set()
+        self._context = context
+        self._reducer = reducer
+        self._inbox = inbox
+        self._is_large = is_large
+        self._me = context.keypair.peer_id
 
     async def collect(
         self, proposal: RoundProposal, contributors: ContributorTokens, *, all_spoke: bool
@@ -65,8 +53,8 @@ class ResultCollector:
         others = (reducers | {proposal.members[member] for member, _ in contributors}) - {self._me}
         num_results = 0
         while loop.time() < deadline:
-            self._result_came.clear()
-            made = [self._results.get(index, {}).get(contributors) for index in range(len(proposal.parts))]
+            self._inbox.has_news.clear()
+            made = [self._inbox.signed_result(index, contributors) for index in range(len(proposal.parts))]
             results = [result for result in made if result is not None]
             if len(results) == len(made):
                 return results
@@ -76,7 +64,7 @@ class ResultCollector:
             if not all(self._context.endpoint.is_responsive(peer_id) for peer_id in others):
                 return None
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._result_came.wait(), REDUCER_CHECK_S)
+                await asyncio.wait_for(self._inbox.has_news.wait(), REDUCER_CHECK_S)
         return None
 
     async def _without_the_missing(
@@ -147,10 +135,3 @@ def _missing_by_reducer(
             if isinstance(answer, set):
                 lacks.update(peer_id for member, peer_id in enumerate(proposal.members) if member in answer)
     return missing
-
-
-def is_signed(proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult) -> bool:
-    """Whether the reducer of this part has signed this result for these contributors."""
-    named = [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
-    reducer, message = proposal.reducer_of(proposal.parts[part]), result.message(proposal.id, part, named)
-    return result.fits(len(named)) and verify(reducer, message, bytes.fromhex(result.signature))

@@ -40,6 +40,16 @@ class BackgroundTasks:
         await cancel_and_wait(self._tasks)
 
 
+class TaskSet(set[asyncio.Future[Any]]):
+    """Has the running tasks of one owner, who cancels them at its end. Their results and errors are kept."""
+
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(coroutine)
+        self.add(task)
+        task.add_done_callback(self.discard)
+        return task
+
+
 def shield[T](awaitable: Awaitable[T]) -> asyncio.Future[T]:
     """Shield work as `asyncio.shield` does, but an error that follows the caller's cancellation is not reported as
     unretrieved."""

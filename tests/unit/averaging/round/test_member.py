@@ -11,12 +11,19 @@ import torch
 
 from swarm.averaging import context
 from swarm.averaging.commits.apply import CommitApplier
-from swarm.averaging.commits.messages import Commit, Contributor, Part, PartResult, RoundProposal, result_message
+from swarm.averaging.commits.messages import (
+    Commit,
+    Contributor,
+    ContributorTokens,
+    Part,
+    PartResult,
+    RoundProposal,
+    result_message,
+)
 from swarm.averaging.context import RoundContext
 from swarm.averaging.held import HeldFragments
 from swarm.averaging.round import in_parts, member
 from swarm.averaging.round.member import Member
-from swarm.averaging.round.reducer import ContributorTokens
 from swarm.averaging.state import policy, vectors
 from swarm.averaging.state.contribution import SentContribution
 from swarm.averaging.state.drift import Drift
@@ -47,19 +54,23 @@ class World:
         self.ledger = Ledger(initial_state(0, weights, 1), Drift(layout, self.parameters), keep)
         self.context = RoundContext(run, keys[0], self, self, Boundary(), lambda event: None, keep)
         self.applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=self.ledger)
-        self.proposals: list[str] = []
         self.results: list[tuple[int, ContributorTokens, PartResult]] = []
-        self.member = Member(
-            self.context,
-            self.applier,
-            HeldFragments(self.context),
-            on_joined=self.proposals.append,
-            on_result=lambda proposal, index, contributors, result: self.results.append((index, contributors, result)),
-            usual_push_s=lambda: 10.0,
-        )
+        self.member = Member(self.context, self.applier, HeldFragments(self.context))
+        self.member.timing.deadlines.push_s = lambda: 10.0
+        add = self.member.inbox.add
+
+        def note_result(proposal, *result):
+            self.results.append(result)
+            add(proposal, *result)
+
+        self.member.inbox.add = note_result
         self.sent: list[tuple[str, int, int, bytes]] = []
         self.linked, self.failures = True, list[NetworkError]()
         self.reach, self.heard_of_outbound = "", lambda: False
+
+    @property
+    def proposals(self) -> list[str]:
+        return list(self.member._joined)
 
     def maddrs(self, peer_id: str) -> list[str]:
         return []
@@ -439,11 +450,11 @@ def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Scenario], Non
         world.linked = False
         assert not world.member.in_round(), "its opener is gone"
         world.linked = True
-        assert world.member._current is not None
-        world.member._current.until = asyncio.get_running_loop().time()
+        assert world.applier.attendance.current is not None
+        world.applier.attendance.current.until = asyncio.get_running_loop().time()
         assert not world.member.in_round()
         world.member.abort(proposal.id, by=world.ids[1])
-        assert world.member._current is None
+        assert world.applier.attendance.current is None
 
     play(scenario)
 

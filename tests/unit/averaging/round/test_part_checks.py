@@ -117,7 +117,7 @@ def test_a_member_that_applies_commits_slowly_blames_no_reducer(make_world):
             return await make_state(*arguments)
 
         applier._make_state = make_state_slowly
-        slow.averager._fragments[0].rounds.member._patience_s = lambda proposal: 90.0  # as for a large fragment
+        slow.averager._fragments[0].rounds.member.timing.patience_s = lambda proposal: 90.0  # as for a large fragment
         found = checks(slow)
         await rounds(world, 3)
         assert "evaded" not in found

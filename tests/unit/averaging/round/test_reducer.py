@@ -5,17 +5,27 @@ import asyncio
 import dataclasses
 import hashlib
 from collections.abc import Callable, Coroutine
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 
 from swarm.averaging.commits.apply import CommitApplier
-from swarm.averaging.commits.messages import Contributor, Part, PartResult, RoundProposal, make_commit, push_message
+from swarm.averaging.commits.messages import (
+    Contributor,
+    ContributorTokens,
+    Part,
+    PartResult,
+    RoundProposal,
+    contributors_of,
+    make_commit,
+    push_message,
+)
 from swarm.averaging.context import RoundContext
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import reducer
-from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
+from swarm.averaging.round.reducer import PartReducer
 from swarm.averaging.state.contributor_history import LEAST_WARMTH, HistoryEntry
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
@@ -51,12 +61,9 @@ class World:
         self.context.notify = self._send
         applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=ledger)
         self.ledger = ledger
-        self.reducer = PartReducer(
-            self.context,
-            applier,
-            is_current=lambda proposal_id: self.current,
-            on_result=lambda proposal, index, contributors, result: self.results.append((contributors, result)),
-        )
+        applier.attendance.joined = lambda proposal_id: object() if self.current else None
+        inbox = SimpleNamespace(add=lambda proposal, index, *result: self.results.append(result))
+        self.reducer = PartReducer(self.context, applier, inbox)
         self.proposal = RoundProposal(
             fragment=0,
             version=1,

@@ -139,7 +139,7 @@ def test_something_that_never_ends(monkeypatch: pytest.MonkeyPatch, what: str) -
         if what == "a task":
             self._context.spawn(asyncio.Event().wait())
         elif self._applier.ledger.pending_tokens == 0 and commit is not None:
-            self._member._current = None
+            self._applier.attendance.current = None
             monkeypatch.setattr(Member, "in_round", lambda self: True)
         return commit
 
