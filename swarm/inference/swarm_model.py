@@ -20,6 +20,7 @@ from swarm.pipeline import transport
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.inference_client import InferenceClient
 from swarm.pipeline.routing import Router
+from swarm.pipeline.stage_directory import StageDirectory
 from swarm.train.memory.microbatches import microbatch_sequences
 
 MAX_MICROBATCHES = 4
@@ -65,7 +66,7 @@ class SwarmModel:
             transport.LinkTransport(network.endpoint),
             Router(clock=asyncio.get_running_loop().time, rng=random.Random()),
             shape=self._shape,
-            holders=lambda: transport.stage_peers(network.directory.alive()),
+            peers=StageDirectory(network.directory),
             bits=bits,
             back_bits=back_bits,
         )

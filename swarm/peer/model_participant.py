@@ -63,6 +63,7 @@ from swarm.peer.roles import (
     Training,
 )
 from swarm.peer.spare_bases import SpareBases
+from swarm.pipeline.loss_listener import LossListener
 from swarm.private_data.text_balance import TextBalance
 from swarm.shared_data.deleted_rows import DeletedRows
 from swarm.shared_data.shared_text import SharedText
@@ -75,7 +76,7 @@ from swarm.train.memory.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.trainer import Trainer
 
 
-class Participant(BaseParticipant):
+class Participant(BaseParticipant, LossListener):
     """A peer's part in the run of a language model.
 
     `on_step(loss, tokens)` is called on the training thread after each step on this peer's text."""
@@ -326,9 +327,6 @@ class Participant(BaseParticipant):
             if self.averager is not None:
                 weights = self.config.weights
                 self._device_watch = DeviceWatch(self.averager, self._device, weights=weights, home=self.home.path)
-            if self._recovery is not None:
-                trainer.on_skipped_step = functools.partial(self._recovery.on_loss, math.inf)
-                trainer.serving.chain.stage_runner.on_loss = self._recovery.on_pipeline_loss
             self._begin_training(trainer)
             trainer.start()
             if self.shared_text is not None:
@@ -373,7 +371,7 @@ class Participant(BaseParticipant):
             stream=role.stream.open() if role.held.fragments[0].index == 0 else None,
             sampler=sampler,
             cache_home=self.home.path if may_compile else None,
-            on_step=self._stepped,
+            listener=self,
         )
         if trainer.is_whole_model:
             return trainer, Training(role.inputs, role.plan, role.held_tensors, role.stream, None)
@@ -383,12 +381,20 @@ class Participant(BaseParticipant):
             mover.text_share = role.inputs.balance.sole_share
         return trainer, Training(role.inputs, role.plan, mover.tensors, role.stream, mover)
 
-    def _stepped(self, loss: float, tokens: int) -> None:
+    def on_step(self, loss: float, tokens: int) -> None:
         assert isinstance(self.role, FollowingRounds)
         self.role.inputs.text.on_step(tokens)
         if self._recovery is not None:
             self._recovery.on_loss(loss)
         self._on_step(loss, tokens)
+
+    def on_skipped_step(self) -> None:
+        if self._recovery is not None:
+            self._recovery.on_loss(math.inf)
+
+    def on_stage_loss(self, loss: float) -> None:
+        if self._recovery is not None:
+            self._recovery.on_pipeline_loss(loss)
 
     def set_limits(self, config: PeerConfig) -> None:
         """Apply the upload and thread limits of this config."""

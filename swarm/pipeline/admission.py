@@ -19,6 +19,7 @@ from swarm.network.wire.records import PieceLimits
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import BUSY, Encoding, MicrobatchRequest
+from swarm.pipeline.stage_directory import StageDirectory
 
 TRAINING_PER_INFERENCE = 4
 """The training slots for each inference slot. There is at least one inference slot"""
@@ -57,21 +58,12 @@ def slots_per_origin(slots: int) -> int:
 class Admission:
     """Decides which microbatches a stage accepts. It runs on the network's event loop.
 
-    `encodings`: those that the run allows. `first_held(peer_id)`: the first fragment that a live trainer holds; None:
-    that peer is not known as one. `clock`: in seconds. `is_caught(peer_id)`: was its work wrong?"""
+    `encodings` are those that the run allows, and `clock` returns seconds."""
 
-    def __init__(
-        self,
-        *,
-        encodings: Collection[Encoding],
-        first_held: Callable[[str], int | None],
-        clock: Callable[[], float],
-        is_caught: Callable[[str], bool] = lambda peer_id: False,
-    ) -> None:
+    def __init__(self, peers: StageDirectory, *, encodings: Collection[Encoding], clock: Callable[[], float]) -> None:
+        self._peers = peers
         self._encodings = encodings
-        self._first_held = first_held
         self._clock = clock
-        self._is_caught = is_caught
         self._refused_at: dict[str, float] = {}
         """The time at which each origin found no free slot"""
 
@@ -81,10 +73,10 @@ class Admission:
             raise BadMessage(f"values in {request.bits} and {request.back_bits} bits", why="the run has others")
         if not (request.train or request.is_probe):
             return
-        if self._is_caught(asker):
+        if self._peers.is_caught(asker):
             raise PeerRefused("your work has failed this peer's verification")
-        first = self._first_held(asker)
-        if first is None or self._first_held(request.origin) is None:
+        first = self._peers.first_held(asker)
+        if first is None or self._peers.first_held(request.origin) is None:
             raise PeerRefused("only peers that train in this run may send microbatches to train on")
         if first >= request.start:
             raise PeerRefused(f"a microbatch at fragment {request.start} from a peer that holds none before it")

@@ -14,18 +14,19 @@ Checks run in the background and never block training. If a peer refuses or is g
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
-from typing import Any
+from collections.abc import Collection, Iterator, Sequence
 
 import torch
 
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.access.reputation import Reputation
+from swarm.network.wire.background_tasks import TaskSet
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import PeerTransport
 from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, MicrobatchVerdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
-from swarm.pipeline.origin import CROWDED, GIVE_UP_S
+from swarm.pipeline.origin import GIVE_UP_S
+from swarm.pipeline.origin_tuning import CROWDED
 from swarm.pipeline.routing import Router, StagePeer
 
 USUAL_RATE = 0.03
@@ -47,7 +48,7 @@ log = logging.getLogger(__name__)
 class AnswerChecks:
     """Checks a sample of other stages' answers by computing them again. It runs on the network's event loop.
 
-    `numbers`: of this peer's own microbatches, each only once. `spawn` runs a coroutine in the background."""
+    `numbers` yields each number for this peer's own microbatches only once. The checks run among `tasks`."""
 
     def __init__(
         self,
@@ -58,7 +59,7 @@ class AnswerChecks:
         reputation: Reputation,
         *,
         numbers: Iterator[int],
-        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        tasks: TaskSet,
         rng: random.Random,
     ) -> None:
         self._me = me
@@ -67,7 +68,7 @@ class AnswerChecks:
         self._router = router
         self._reputation = reputation
         self._numbers = numbers
-        self._spawn = spawn
+        self._tasks = tasks
         self._rng = rng
         self._allowance = SAVINGS
         """The requests that may be sent for checks now"""
@@ -90,7 +91,7 @@ class AnswerChecks:
         rate = self._reputation.check_rate(peer_id, USUAL_RATE * share) if is_known else 1.0
         if self._allowance >= 1 and peer_id not in self._under_check and self._rng.random() < rate:
             self._under_check.add(peer_id)
-            self._spawn(self._check(request, body, (answer, gradient)))
+            self._tasks.spawn(self._check(request, body, (answer, gradient)))
 
     async def _check(self, request: MicrobatchRequest, body: bytes, first: Opinion) -> None:
         try:

@@ -11,8 +11,9 @@ forward as further rows after the microbatch's own, and have no gradient.
 """
 
 import math
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from typing import Protocol
 
 import torch
 
@@ -33,6 +34,11 @@ from swarm.pipeline.graphs import BackwardResult, MicrobatchGraph, RandomState, 
 from swarm.pipeline.oom_splitter import sequence_slices
 from swarm.pipeline.probes.sampled_passes import SampledPasses, squares
 from swarm.pipeline.span import Microbatch, Span, SpanCompute, SpanGraph, sum_gradients_in_fp32
+
+
+class PassCheck(Protocol):
+    def before_pass(self, stage: Stage, layers: range, microbatch: Microbatch) -> None:
+        """Inspect a microbatch before it passes these layers."""
 
 
 class StageCompute:
@@ -63,8 +69,7 @@ class StageCompute:
         self.gradients = MicrobatchGradients(fragments)
         self.spans = spans or SpanCompute(next(iter(parameters.values())).device, hidden_dtype(stage.model))
         self.device = self.spans.device
-        self.before_pass: Callable[[Stage, range, Microbatch], None] = lambda stage, layers, microbatch: None
-        """Called when a microbatch arrives, with the layers that it will pass"""
+        self.pass_check: PassCheck | None = None
 
     @property
     def stage(self) -> Stage:
@@ -225,7 +230,9 @@ class StageCompute:
 
     def _graph(self, start: int, end: int, microbatch: Microbatch, *, tokens: int) -> MicrobatchGraph:
         fragments = self._served(start, end)
-        self.before_pass(self.stage, range(fragments[start].blocks[0], fragments[end - 1].blocks[1]), microbatch)
+        if self.pass_check is not None:
+            layers = range(fragments[start].blocks[0], fragments[end - 1].blocks[1])
+            self.pass_check.before_pass(self.stage, layers, microbatch)
         if microbatch.trains:
             self.graphs.make_room(microbatch.batch.numel(), self.gradients)
         return MicrobatchGraph(fragments, microbatch, self.graphs.current_weights(), tokens)

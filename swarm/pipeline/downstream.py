@@ -9,7 +9,7 @@ peer holds the fragment as well, it continues itself: it had handed over early o
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -29,6 +29,7 @@ from swarm.pipeline.messages import (
     path_from,
 )
 from swarm.pipeline.routing import Router, StagePeer
+from swarm.pipeline.stage_directory import StageHolders
 
 WORKING_S = 0.5
 """The interval between the progress notices that a peer sends to those waiting for it"""
@@ -52,7 +53,6 @@ DOWNSTREAM_RETRY_S = 0.2
 log = logging.getLogger(__name__)
 
 
-ContinueHere = Callable[[MicrobatchRequest, bytes], Awaitable[Answer]]
 OnAnswer = Callable[[str, MicrobatchRequest, bytes, MicrobatchAnswer, bytes], None]
 """(peer id, request, its body, answer, its body)"""
 
@@ -88,6 +88,13 @@ class PeerTransport(Protocol):
     def last_heard(self, peer_id: str) -> float:
         """When anything last arrived from that peer, by the event loop's clock."""
         ...
+
+
+class OwnStage(Protocol):
+    """This peer's own fragments, which can take a microbatch back if the next peers are gone."""
+
+    def is_held(self, fragment: int) -> bool: ...
+    async def continue_here(self, request: MicrobatchRequest, body: bytes) -> Answer: ...
 
 
 @dataclass(frozen=True)
@@ -136,8 +143,7 @@ class _PendingCall:
 class DownstreamClient:
     """Sends microbatches to the next stage, and to another holder after a failure. It runs on the network's event loop.
 
-    `holders`: the other live peers and their stages. `continue_here` does the rest of a microbatch on this peer, for
-    fragments that `is_held_here`; an inference client holds none."""
+    An inference client holds no fragments, and so has no `own_stage`."""
 
     def __init__(
         self,
@@ -146,17 +152,15 @@ class DownstreamClient:
         router: Router,
         *,
         shape: ModelShape,
-        holders: Callable[[], Sequence[StagePeer]],
-        continue_here: ContinueHere | None = None,
-        is_held_here: Callable[[int], bool] = lambda fragment: False,
+        peers: StageHolders,
+        own_stage: OwnStage | None = None,
     ) -> None:
         self._me = me
         self._transport = transport
         self._router = router
-        self._holders = holders
+        self._peers = peers
         self._shape = shape
-        self._continue_here = continue_here
-        self._is_held_here = is_held_here
+        self._own_stage = own_stage
         self._pending: dict[tuple[str, tuple[str, int, int]], _PendingCall] = {}
         self._silent_s: dict[str, float] = {}
         """The limits of the peers that need more than `SILENT_S`"""
@@ -193,15 +197,16 @@ class DownstreamClient:
         again = request.again
         was_full = False
         while True:
-            holders = [one for one in self._holders() if one.peer_id != self._me and request.may_reach(one.peer_id)]
+            others = [one for one in self._peers.holders() if one.peer_id != self._me]
+            holders = [one for one in others if request.may_reach(one.peer_id)]
             peer = next((h for h in holders if known and h.peer_id == known[0].peer_id), None)
             if peer is None or peer.peer_id in failed or known[0].start != start:
                 known = [hop for hop in known if hop.start > start]
                 peer = self._router.choose(holders, start, excluded=sorted(failed))
-            continue_here = self._continue_here if self._is_held_here(start) else None
-            if peer is not None and continue_here and self._router.is_banned(peer.peer_id):
+            own_stage = self._own_stage_with(start)
+            if peer is not None and own_stage is not None and self._router.is_banned(peer.peer_id):
                 peer = None
-            if peer is None and continue_here is None:
+            if peer is None and own_stage is None:
                 limit = failing_since + HOLDER_WAIT_S if request.train else began + INFERENCE_HOLDER_WAIT_S
                 if clock() > limit:
                     held = any(holder.first <= start < holder.end for holder in holders)
@@ -213,8 +218,8 @@ class DownstreamClient:
                 continue
             onward = request.model_copy(update={"start": start, "known": known, "again": again})
             if peer is None:
-                assert continue_here is not None
-                header, data = await continue_here(onward, body)
+                assert own_stage is not None
+                header, data = await own_stage.continue_here(onward, body)
                 answer = records.parse(MicrobatchAnswer, header)
                 path[:] = answer.path
                 self._withdraw(onward, given_up)
@@ -330,8 +335,13 @@ class DownstreamClient:
         return answer.model_copy(update={"crowded": max(answer.crowded, queue_length), "transfer_s": transfer_s}), data
 
     def _is_only_holder(self, peer_id: str, request: MicrobatchRequest) -> bool:
-        holders = [holder.peer_id for holder in self._holders() if holder.first <= request.start < holder.end]
-        return list(filter(request.may_reach, holders)) == [peer_id] and not self._is_held_here(request.start)
+        holders = [holder.peer_id for holder in self._peers.holders() if holder.first <= request.start < holder.end]
+        return list(filter(request.may_reach, holders)) == [peer_id] and self._own_stage_with(request.start) is None
+
+    def _own_stage_with(self, fragment: int) -> OwnStage | None:
+        if self._own_stage is not None and self._own_stage.is_held(fragment):
+            return self._own_stage
+        return None
 
     async def stop(self) -> None:
         await self._background.stop()

@@ -8,7 +8,7 @@ is training at that moment.
 
 import asyncio
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 
 import torch
 
@@ -18,6 +18,7 @@ from swarm.pipeline import admission, microbatch_codec
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape, PeerTransport
 from swarm.pipeline.messages import Bits, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.routing import Router, StagePeer
+from swarm.pipeline.stage_directory import StageHolders
 
 MISSING_HOLDER_S = 10.0
 """How long a fragment may be without a holder: peers come back, and statuses may be a moment old"""
@@ -28,7 +29,7 @@ INFERENCE_TIMEOUT_S = 120.0
 class InferenceClient:
     """Computes losses and logits through the stages of a swarm. It runs on the network's event loop.
 
-    `holders`: the live peers and their stages; `bits`, `back_bits`: those of the run (`wire_bits`)."""
+    `bits` and `back_bits` are those of the run (`wire_bits`)."""
 
     def __init__(
         self,
@@ -37,16 +38,16 @@ class InferenceClient:
         router: Router,
         *,
         shape: ModelShape,
-        holders: Callable[[], Sequence[StagePeer]],
+        peers: StageHolders,
         bits: Bits,
         back_bits: Bits,
     ) -> None:
-        self.downstream = DownstreamClient(me, calls, router, shape=shape, holders=holders)
+        self.downstream = DownstreamClient(me, calls, router, shape=shape, peers=peers)
         self.shape = shape
         self._bits = bits
         self._back_bits = back_bits
         self._me = me
-        self._holders = holders
+        self._peers = peers
         self._numbers = itertools.count()
 
     async def loss(self, batch: Batch) -> float:
@@ -87,7 +88,7 @@ class InferenceClient:
         body = microbatch_codec.encode_batch(batch, vocabulary=self.shape.vocabulary)
         began = complete_at = clock()
         while True:
-            missing = gaps(self._holders(), self.shape.num_fragments)
+            missing = gaps(self._peers.holders(), self.shape.num_fragments)
             if not missing:
                 try:
                     answer, data = await self.downstream.call_with_failover(microbatch, body, start=0, path=[])

@@ -32,7 +32,7 @@ and every peer forgets its microbatches: at once if its process has ended, and o
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -47,6 +47,7 @@ from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size
 from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import MICROBATCH_TIMEOUT_S, WORKING_S, DownstreamClient, ModelShape, PeerTransport
+from swarm.pipeline.loss_listener import LossListener
 from swarm.pipeline.messages import (
     EXACT_LIMITS,
     BitLimits,
@@ -59,7 +60,8 @@ from swarm.pipeline.messages import (
     MicrobatchVerdict,
 )
 from swarm.pipeline.routing import Router, StagePeer
-from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner
+from swarm.pipeline.stage_directory import StageDirectory
+from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner, StageVersions
 from swarm.pipeline.work_queue import VERDICT, TrainingThreadExecutor
 
 FORGET_MICROBATCH_S = 120.0
@@ -94,18 +96,28 @@ class _HeldMicrobatch:
 
 
 class MicrobatchHandler:
-    """Answers the microbatches that arrive at a stage. It runs on the network's event loop; `work` takes computation to
-    the training thread.
-
-    This peer holds fragments [first, end). `holders`: other live peers and their stages. `is_alive(peer_id)`: has that
-    peer been heard recently, with or without a stage? `first_held(peer_id)`: the first fragment that a live trainer
-    holds; None: that peer is not known as one. `is_ready(start, end, version)`: do these fragments have that version
-    here (`sync` runs)? `is_caught(peer_id)`: was that peer's work wrong, so that this one does not work with it?
-    `max_in_flight`: microbatches that there is memory for. `adapts_bits`: `bits` and `back_bits` are only preferred
-    (bit_tuner.py).
+    """Answers the microbatches that arrive at a stage. It runs on the network's event loop.
 
     `first`, `end` and `max_in_flight` may be assigned between two messages. They apply to microbatches that begin
-    afterwards."""
+    afterwards.
+
+    Args:
+        me: This peer's id.
+        transport: Calls other peers.
+        work: Takes computation to the training thread.
+        compute: Runs the passes of this peer's fragments.
+        router: Chooses the next peer.
+        shape: The sizes that bound a microbatch.
+        first: The first fragment that this peer holds.
+        end: The fragment after its last one.
+        peers: Knows the other peers and their stages.
+        bits: The bits of each value in activations.
+        back_bits: The bits of each value in gradients.
+        adapts_bits: Whether these two are only preferred, as bit_tuner.py describes.
+        versions: Tells whether the fragments have the version that a microbatch of a `sync` run needs.
+        listener: Hears the loss of each microbatch that trains.
+        max_in_flight: The number of microbatches that there is memory for.
+    """
 
     def __init__(
         self,
@@ -118,14 +130,12 @@ class MicrobatchHandler:
         shape: ModelShape,
         first: int,
         end: int,
-        holders: Callable[[], Sequence[StagePeer]],
-        is_alive: Callable[[str], bool],
-        first_held: Callable[[str], int | None],
+        peers: StageDirectory,
         bits: Bits = 8,
         back_bits: Bits = 8,
         adapts_bits: bool = False,
-        is_ready: Callable[[int, int, int], bool] = lambda start, end, version: True,
-        is_caught: Callable[[str], bool] = lambda peer_id: False,
+        versions: StageVersions | None = None,
+        listener: LossListener | None = None,
         max_in_flight: int = 64,
     ) -> None:
         self._me = me
@@ -136,11 +146,9 @@ class MicrobatchHandler:
         self.shape = shape
         self.first = first
         self.end = end
-        self._holders = holders
-        self._is_caught = is_caught
+        self._peers = peers
         self._bits = bits
         self._back_bits = back_bits
-        self._is_alive = is_alive
         self.max_in_flight = max_in_flight
         self.overflow = 0
         """Those of `max_in_flight` for which only the memory of their messages is planned, with the run's bits"""
@@ -151,29 +159,24 @@ class MicrobatchHandler:
         self._done = FinishedMicrobatches()
         of_run = Encoding(bits, back_bits)
         self.bit_tuner = BitTuner(of_run, hidden=shape.hidden, adapts=adapts_bits)
-        self._admission = Admission(
-            encodings={of_run, *self.bit_tuner.encodings},
-            first_held=first_held,
-            clock=asyncio.get_running_loop().time,
-            is_caught=is_caught,
-        )
+        encodings = {of_run, *self.bit_tuner.encodings}
+        self._admission = Admission(peers, encodings=encodings, clock=asyncio.get_running_loop().time)
         self._background = BackgroundTasks()
-        self.downstream = DownstreamClient(
-            me,
-            transport,
-            router,
-            shape=shape,
-            holders=self.holders,
-            continue_here=self._continue_here,
-            is_held_here=self._is_held,
-        )
+        self.downstream = DownstreamClient(me, transport, router, shape=shape, peers=self, own_stage=self)
         self.stage_runner = StageRunner(
-            me, work, compute, self.downstream, self.bit_tuner, shape=shape, is_ready=is_ready
+            me,
+            work,
+            compute,
+            self.downstream,
+            self.bit_tuner,
+            shape=shape,
+            versions=versions,
+            listener=listener or LossListener(),
         )
 
     def holders(self) -> list[StagePeer]:
         """The other live peers that this one works with, and their stages."""
-        return [holder for holder in self._holders() if not self._is_caught(holder.peer_id)]
+        return [holder for holder in self._peers.holders() if not self._peers.is_caught(holder.peer_id)]
 
     def common_piece_limits(self) -> records.PieceLimits | None:
         """Limits that suit every peer that this one's microbatches may reach; None if one of them takes no pieces."""
@@ -219,7 +222,7 @@ class MicrobatchHandler:
         requests = (entry.request for entry in self._entries.values())
         return step > 0 and any((request.origin, request.step) == (origin, step) for request in requests)
 
-    async def _continue_here(self, request: MicrobatchRequest, body: bytes) -> Answer:
+    async def continue_here(self, request: MicrobatchRequest, body: bytes) -> Answer:
         """Do the rest of a microbatch that this peer handed over early, to peers that are gone now: its other fragments
         are computed as a microbatch of their own. Memory is planned for all of them, so this is never refused for lack
         of a slot."""
@@ -366,7 +369,7 @@ class MicrobatchHandler:
         )
 
     def _begin(self, request: MicrobatchRequest, read: ReadMicrobatch, *, is_own: bool) -> _HeldMicrobatch:
-        if not self._is_held(request.start):
+        if not self.is_held(request.start):
             raise PeerRefused(f"fragment {request.start} is not held here")
         if (request.origin, request.number) in self._done:
             raise PeerRefused("that microbatch is done")
@@ -389,7 +392,7 @@ class MicrobatchHandler:
         task.add_done_callback(lambda task: self._on_task_done(entry))
         return entry
 
-    def _is_held(self, fragment: int) -> bool:
+    def is_held(self, fragment: int) -> bool:
         return self.first <= fragment < self.end
 
     def _choose_end(self, request: MicrobatchRequest) -> int:
@@ -473,11 +476,11 @@ class MicrobatchHandler:
             if entry.task.done() and now - entry.last_activity_at > self._verdict_wait_s(entry)
         ]
         await self._forget(old + [key for key in self._orphans() if not self._entries[key].is_answered()])
-        self._router.forget([holder.peer_id for holder in self._holders()])
+        self._router.forget([holder.peer_id for holder in self._peers.holders()])
 
     def _verdict_wait_s(self, entry: _HeldMicrobatch) -> float:
         """Longer while its step is under way, because the backward passes of earlier stages may take minutes."""
-        if not self._is_alive(entry.request.origin):
+        if not self._peers.is_alive(entry.request.origin):
             return FORGET_MICROBATCH_S
         is_current = entry.request.step and not entry.is_superseded
         wait_s = MICROBATCH_TIMEOUT_S if is_current else FORGET_MICROBATCH_S
@@ -493,7 +496,7 @@ class MicrobatchHandler:
             origin = entry.request.origin
             if origin == self._me or now - entry.last_activity_at <= ORPHAN_S:
                 return False
-            return not self._is_alive(origin) if entry.is_answered() else not entry.waiting
+            return not self._peers.is_alive(origin) if entry.is_answered() else not entry.waiting
 
         return [key for key, entry in self._entries.items() if is_orphan(entry)]
 

@@ -23,13 +23,16 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from swarm.data.base.batch import Batch
+from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.errors import NetworkError
 from swarm.model.objectives.training_loss import TrainingLoss
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, PeerTransport
-from swarm.pipeline.messages import EXACT_LIMITS, FULL, Encoding, Hop, MicrobatchAnswer, MicrobatchVerdict, Verdicts
+from swarm.pipeline.loss_listener import LossListener
+from swarm.pipeline.messages import EXACT_LIMITS, Encoding, Hop, MicrobatchAnswer, MicrobatchVerdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
+from swarm.pipeline.origin_tuning import InFlightLimit, PieceTuner
 from swarm.pipeline.pieces import Piece, cut, in_pipeline_order, padded
 from swarm.pipeline.probes.codec_check import CodecCheck
 
@@ -37,131 +40,52 @@ VERDICT_S = 5.0
 VERDICT_TRIES = 6
 GIVE_UP_S = 2.0
 """The timeout for notifying peers of an abandoned microbatch. Those that miss the message discard it later"""
-CROWDED, IDLE = 6.0, 2.0
-"""With more microbatches than the first waiting, fewer are sent at once; with fewer than the second, more. They arrive
-irregularly, so a processor that is never idle has some waiting. In a simulation of four stages whose transfers take as
-long as their computing, 8 microbatches under way reach 0.83 of the possible speed and 12 reach 0.98; where the times
-vary by 30 %, 12 reach 0.85 and 16 reach 0.93. The limits 8 and 3, or 10 and 4, gave no more speed on lines of 100
-Mbit/s"""
-AIM = (CROWDED + IDLE) / 2
-"""The number of microbatches that should wait after the number was reduced"""
-LESS, LEAST = 0.8, 0.5
-"""A reduction leaves at most and at least these shares of the number"""
-FIRST_IN_FLIGHT = 2
 WARN_EVERY_S = 60.0
 """The pause between two warnings of microbatches that were left out, because there may be many"""
-
-log = logging.getLogger(__name__)
-MAX_PIECES = 16
-KEPT_TIMINGS = 5
-LONG_STEP_S = 10.0
-"""A new number is tried for two steps, or for one that takes this long"""
-RETRY_STEPS = 20
-"""One in this many steps tries a neighboring number again, since peers and their speeds change"""
 KEPT_PATHS = 32
 """A stage counts as shared unless this many pieces in a row have passed the same peers"""
 AVERAGED_STEPS = 4
 """Steps that overlap end at irregular intervals, so this many make one timing"""
-CHANGED_SPEED = 1.5
-"""A step that is this much faster than all kept ones outdates every timing, as when the downloads of the start end"""
 
-
-class PieceTuner:
-    """Chooses into how many pieces a microbatch is cut, by timing steps. Hill climbing over the powers of two.
-
-    More pieces leave the stages idle for less of a step. But each has a fixed cost, such as launching kernels or
-    decoding a quantized base, which differs by orders of magnitude between models and devices."""
-
-    def __init__(self) -> None:
-        self.count = self._best = 2
-        self._steps = 0
-        self._seconds: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=KEPT_TIMINGS))
-
-    def record(self, seconds: float, *, stages: int = 2) -> None:
-        """Record the time of a step with `count` pieces, and choose the next `count`."""
-        if not self._steps:  # the first step waits for the other stages to start
-            self._best = min(MAX_PIECES, 2 ** max(0, stages - 1))
-        elif self.count == self._best and CHANGED_SPEED * seconds < min(self._seconds[self.count], default=0.0):
-            self._seconds.clear()
-        else:
-            self._seconds[self.count].append(seconds)
-        self._steps += 1
-        timed = filter(self._is_timed, self._candidates())
-        self._best = min(timed, key=lambda count: statistics.median_low(self._seconds[count]), default=self._best)
-        if self.count != self._best and seconds < statistics.median_low(self._seconds[self._best] or [0.0]):
-            return  # its older timings may be outdated, so it is tried again
-        untimed = (count for count in self._candidates() if not self._is_timed(count))
-        retries, since_retry = divmod(self._steps, RETRY_STEPS)
-        _, *neighbors = self._candidates()
-        self.count = next(untimed, self._best if since_retry else neighbors[(retries - 1) % len(neighbors)])
-
-    def _is_timed(self, count: int) -> bool:
-        return len(self._seconds[count]) > 1 or sum(self._seconds[count]) >= LONG_STEP_S
-
-    def _candidates(self) -> list[int]:
-        return [count for count in (self._best, 2 * self._best, self._best // 2) if 1 <= count <= MAX_PIECES]
-
-
-class InFlightLimit:
-    """How many microbatches may be under way. The number doubles until some of them wait, then it grows by one, or
-    shrinks by those that wait too long or find a stage full. It changes after as many answers as are under way."""
-
-    def __init__(self, *, largest: int) -> None:
-        self.current = min(FIRST_IN_FLIGHT, largest)
-        self.largest = largest
-        self._is_doubling = True
-        self._seen: list[float] = []
-        self._first_number = 0
-        """The first microbatch that began after the last change; earlier ones do not show its effect"""
-
-    def adapt(self, crowded: float, *, number: int, following: int) -> None:
-        """Adapt the limit to what a finished microbatch has seen. `crowded`: microbatches that waited for the busiest
-        processor or line of this one's path; `following`: the number of the next one that will be begun."""
-        if number < self._first_number:
-            return
-        self._seen.append(crowded)
-        if len(self._seen) < self.current:
-            return
-        self._first_number = following
-        # the lower quartile: in a burst only some microbatches wait, in a lasting queue all of them do
-        standing = sorted(self._seen)[len(self._seen) // 4]
-        refused = self._seen.count(FULL)
-        self._seen.clear()
-        if standing >= IDLE or refused:
-            self._is_doubling = False
-        if refused:  # each refusal has wasted a transfer
-            self.current = max(math.ceil(LEAST * self.current), self.current - refused)
-        elif standing > CROWDED:
-            less = max(LEAST * self.current, min(LESS * self.current, self.current - (standing - AIM)))
-            self.current = max(1, int(less))
-        elif standing < IDLE:
-            self.current = min(self.largest, 2 * self.current if self._is_doubling else self.current + 1)
+log = logging.getLogger(__name__)
 
 
 class Origin:
     """Sends this peer's own microbatches through the pipeline. It runs on the network's event loop.
 
-    `draw()` returns a microbatch, at once or when there is text. `numbers` for the microbatches rise, and this peer id
-    has used none of them before. `max_in_flight`: the most microbatches that may be under way. `on_done(loss, tokens)`
-    is called for each microbatch that is done by all its peers. `warn` receives messages for the user."""
+    Args:
+        me: This peer's id.
+        handler: Computes this peer's own stage, and hands over to the next.
+        transport: Sends the verdicts to other peers.
+        stream: This peer's text.
+        rows: The rows of each microbatch that `run` draws.
+        numbers: Yields rising numbers for the microbatches, none of which this peer id has used before.
+        max_in_flight: The most microbatches that may be under way.
+        listener: Hears of each microbatch of `run` that is done or left out, and of each step that is left out.
+        warn: Receives messages for the user.
+    """
 
     def __init__(
         self,
         me: str,
         handler: MicrobatchHandler,
         transport: PeerTransport,
+        stream: TextStream,
         *,
-        draw: Callable[[], Batch | Awaitable[Batch]],
+        rows: int,
         numbers: Iterator[int],
         max_in_flight: int,
-        on_done: Callable[[float, int], None] = lambda loss, tokens: None,
+        listener: LossListener,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self._me = me
         self._handler = handler
         self._transport = transport
-        self._draw = draw
-        self._on_done = on_done
+        self._rows = rows
+        self.stream = stream
+        self.listener = listener
+        self.is_ending = False
+        """Whether `end` has been called."""
         self.in_flight_limit = InFlightLimit(largest=max_in_flight)
         self._numbers = numbers
         self._last_number = 0
@@ -181,18 +105,19 @@ class Origin:
         self._warn = warn
         self._needs_rounding = handler.bit_tuner.needs_rounding()
         self.codec_check = CodecCheck(self._probe, handler.bit_tuner.encodings) if handler.bit_tuner.adapts else None
-        self.on_skipped: Callable[[], None] = lambda: None
-        """This function is called for a microbatch of `run`, or a whole `send_step`, that is not finite"""
         self._left_out = 0
         self._warned_at = float("-inf")
+
+    def end(self) -> None:
+        """Ask whoever feeds this origin to draw no more text. What is under way goes on."""
+        self.is_ending = True
 
     async def run(self, *, until: Callable[[], bool]) -> None:
         """Keep as many microbatches under way as the limit allows, until `until()` is true; then wait for the rest."""
         while not until():
             self.in_flight_limit.current = min(self.in_flight_limit.current, self.in_flight_limit.largest)
             while len(self._running) < self.in_flight_limit.current and not until():
-                drawn = self._draw()
-                self._start(drawn if isinstance(drawn, Batch) else await drawn)
+                self._start(await next_batch_async(self.stream, self._rows))
             if not self._running:
                 break
             done, _ = await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
@@ -244,7 +169,7 @@ class Origin:
             if tokens:
                 on_done(mean_loss, tokens, seconds)
             else:
-                self.on_skipped()
+                self.listener.on_skipped_step()
 
         self._steps.append(asyncio.ensure_future(end_step()))
 
@@ -272,9 +197,9 @@ class Origin:
         async def one() -> None:
             loss = await self._one(Piece(batch, batch.numel()))
             if loss is None:
-                self.on_skipped()
+                self.listener.on_skipped_step()
             else:
-                self._on_done(loss, batch.numel())
+                self.listener.on_step(loss, batch.numel())
 
         self._spawn(one(), tokens=batch.numel())
 

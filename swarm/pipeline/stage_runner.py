@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from statistics import fmean
+from typing import Protocol
 
 import torch
 
@@ -22,6 +23,7 @@ from swarm.pipeline import downstream, microbatch_codec
 from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape
+from swarm.pipeline.loss_listener import LossListener
 from swarm.pipeline.messages import FULL, MAX_LOSS, MAX_SQUARES, Encoding, Hop, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.microbatch_codec import MicrobatchNotFinite
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR, TrainingThreadExecutor
@@ -29,6 +31,11 @@ from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR,
 ReadMicrobatch = Callable[[], tuple[Batch, torch.Tensor | None]]
 """Returns a microbatch and its hidden states (None at fragment 0). Raises BadMessage if another peer sent invalid
 bytes"""
+
+
+class StageVersions(Protocol):
+    def is_ready(self, start: int, end: int, version: int) -> bool:
+        """Return whether the fragments [start, end) have that version on this peer."""
 
 
 @dataclass
@@ -55,7 +62,7 @@ class StageRunner:
     """Takes a microbatch through this peer's stage. It runs on the network's event loop; `work` takes computation to
     the training thread.
 
-    `is_ready(start, end, version)`: do these fragments have that version on this peer?"""
+    Without `versions`, no microbatch waits for the version that it names."""
 
     def __init__(
         self,
@@ -66,7 +73,8 @@ class StageRunner:
         bit_tuner: BitTuner,
         *,
         shape: ModelShape,
-        is_ready: Callable[[int, int, int], bool],
+        versions: StageVersions | None,
+        listener: LossListener,
     ) -> None:
         self._me = me
         self._work = work
@@ -74,11 +82,10 @@ class StageRunner:
         self._downstream = downstream_client
         self._bit_tuner = bit_tuner
         self._shape = shape
-        self._is_ready = is_ready
+        self._versions = versions
+        self._listener = listener
         self.fragment_work: Sequence[float] = [1.0] * shape.num_fragments
         """Relative to the average fragment. Without it, the holder of the LM head would seem to be a slow machine"""
-        self.on_loss: Callable[[float], None] = lambda loss: None
-        """Gets the loss of each microbatch that trains; infinite if any of its values was not finite"""
         self.service_s = 0.0
         """The running mean of the computing time of a fragment, or 0 if it is not known yet"""
         self._mean_work = 0.0
@@ -111,7 +118,7 @@ class StageRunner:
         ):  # an answer: after a refusal, other peers would be asked to compute the same again and again
             result = _StageResult(0.0, b"", service_s=0.0, waited_s=0.0, path=path, finite=False)
         if request.train:
-            self.on_loss(result.loss if result.finite else math.inf)
+            self._listener.on_stage_loss(result.loss if result.finite else math.inf)
         if request.train and result.finite:
             work = (request.counted_tokens or request.tokens) * fmean(self.fragment_work[request.start : end])
             self._update_speed(result.service_s / (end - request.start), work)
@@ -131,6 +138,9 @@ class StageRunner:
             crowded=min(crowded, FULL),
         )
         return answer.model_dump(), result.body
+
+    def _is_ready(self, start: int, end: int, version: int) -> bool:
+        return self._versions is None or self._versions.is_ready(start, end, version)
 
     async def _run_last_stage(self, request: MicrobatchRequest, read: ReadMicrobatch) -> _StageResult:
         """Forward, loss and backward at once; or the logits that an inference client asked for."""

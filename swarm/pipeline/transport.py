@@ -1,19 +1,16 @@
-"""Connects the pipeline to the network: its calls, its request handlers, and the peers that can be called."""
+"""Connects the pipeline to the network, with its calls and its request handlers."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
-from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
-from swarm.network.wire.records import Status
 from swarm.pipeline.downstream import DownstreamClient
 from swarm.pipeline.messages import MicrobatchNotice, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
-from swarm.pipeline.routing import StagePeer
 
 MAX_BODY_BYTES = 2**28
 MICROBATCHES = CallRate(500.0, burst=500)
@@ -91,23 +88,3 @@ def register_handlers(handler: MicrobatchHandler, endpoint: Endpoint) -> None:
     register_working_handler(handler.downstream, endpoint)
     endpoint.register_handler("withdrawn", on_withdrawn, rate=MICROBATCHES)
     endpoint.register_handler("verdicts", on_verdicts, rate=MICROBATCHES)
-
-
-def stage_peers(alive: Mapping[str, Status]) -> list[StagePeer]:
-    """The peers that serve a stage, by their statuses."""
-    stages = {peer_id: status.serving for peer_id, status in alive.items()}
-    return [
-        StagePeer(peer_id, stage[0], stage[1], alive[peer_id].leaving, alive[peer_id].pieces)
-        for peer_id, stage in stages.items()
-        if stage is not None and stage[0] < stage[1]
-    ]
-
-
-def first_held(directory: PeerDirectory, peer_id: str) -> int | None:
-    """The first fragment that a live trainer holds, by its status. None: that peer is not known as a trainer here, or
-    holds nothing yet. A peer that others name and this one cannot talk to counts as a trainer with the first fragment,
-    because its microbatches come through other trainers."""
-    status = directory.alive().get(peer_id)
-    if status is None:
-        return 0 if directory.is_out_of_reach(peer_id) else None
-    return min(status.held(), default=None) if status.role == "trainer" else None

@@ -24,7 +24,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.traffic import shortest_interval_s
 from swarm.config import AveragingConfig, RunConfig
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS, WriteBudget
-from swarm.pipeline.origin import IDLE
+from swarm.pipeline.origin_tuning import IDLE
 from swarm.plan.hardware import HardwareSpec
 from swarm.plan.needs import Costs
 from swarm.plan.round_time import TCP_OVER_PAYLOAD, RoundTime, round_time

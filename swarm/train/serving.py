@@ -8,12 +8,13 @@ import asyncio
 import itertools
 import random
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.context import RoundContext
 from swarm.config import RunConfig
-from swarm.data.base.text_stream import TextStream, next_batch_async
+from swarm.data.base.text_stream import TextStream
 from swarm.events import Warning
 from swarm.model.architecture import max_positions
 from swarm.model.structure import structure_of
@@ -22,9 +23,11 @@ from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
+from swarm.pipeline.loss_listener import LossListener
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router
+from swarm.pipeline.stage_directory import TrainerDirectory
 from swarm.pipeline.time_account import TimeAccount
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.boundary import Boundary
@@ -52,11 +55,26 @@ class PipelineService:
     compute: StageCompute
     steps: StageSteps
     chain: MicrobatchHandler
-    new_origin: Callable[[TextStream, Callable[[float, int], None]], Origin]
-    """(text, on_done) -> what makes this peer's own microbatches, for a peer that serves the first fragment. `on_done`
-    gets loss and tokens of each"""
     boundary: Boundary
     time_account: TimeAccount
+    context: RoundContext
+    link_calls: transport.LinkTransport
+    numbers: Iterator[int]
+    """This yields the numbers of this peer's own microbatches."""
+
+    def new_origin(self, stream: TextStream, listener: LossListener) -> Origin:
+        """Return what makes this peer's own microbatches, for a peer that serves the first fragment."""
+        return Origin(
+            self.context.keypair.peer_id,
+            self.chain,
+            self.link_calls,
+            stream,
+            rows=microbatch_sequences(self.context.run),
+            numbers=self.numbers,
+            max_in_flight=self.chain.max_in_flight,
+            listener=listener,
+            warn=lambda text: self.context.emit(Warning(text)),
+        )
 
     def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int], whole: int) -> None:
         """Admit the microbatches that fit beside these fragments: `whole` ones, and the inputs of further ones."""
@@ -83,12 +101,24 @@ async def start_pipeline_service(
     boundary: Boundary,
     *,
     plan: HoldingPlan,
+    listener: LossListener,
 ) -> PipelineService:
-    """Begin to accept microbatches from other peers. Call it on the network's thread."""
-    mode = plan.planner.memory_mode
+    """Begin to accept microbatches from other peers. Call it on the network's thread.
 
-    def warn(text: str) -> None:
-        averager.context.emit(Warning(text))
+    Args:
+        run: The run's config.
+        step: Has this peer's fragments, and computes their passes.
+        averager: Is told of each inner step. The service ends with it.
+        schedule: Gives the learning rate.
+        network: Connects this peer to the other stages.
+        boundary: Lets rounds write to the weights between two microbatches.
+        plan: Limits the microbatches in flight.
+        listener: Hears the loss of each microbatch.
+
+    Returns:
+        The parts with which the training thread serves microbatches.
+    """
+    mode = plan.planner.memory_mode
 
     first = min(step.fragments)
     end = max(step.fragments) + 1
@@ -100,21 +130,16 @@ async def start_pipeline_service(
     )
     if plan.precision is not None:
         plan.precision.control(step.compute, compute.graphs)
-        compute.before_pass = plan.precision.before_pass
+        compute.pass_check = plan.precision
     averager.context.watch_writes(compute)
     link_calls = transport.LinkTransport(network.endpoint)
     config = step.stage.model.config.get_text_config()
     bits, back_bits = run.wire_bits
-    updates = Updates(
-        run,
-        step.fragments,
-        averager,
-        schedule,
-        announce=lambda: network.submit(averager.announce()),
-    )
+    updates = Updates(run, step.fragments, averager, schedule, network)
     size = OwnStep(run, config.hidden_size, most_rows=mode.step_sequences)
     steps = steps_class(run)(run, updates, compute, averager, size)
-    router, reputation = Router(clock=asyncio.get_running_loop().time, rng=random.Random()), averager.context.reputation
+    router = Router(clock=asyncio.get_running_loop().time, rng=random.Random())
+    reputation = averager.context.reputation
     # A stored run may have several fragments although only the whole model computes the right result.
     may_hand_over = structure_of(step.stage.model).has_stages
     chain = MicrobatchHandler(
@@ -128,14 +153,12 @@ async def start_pipeline_service(
         ),
         first=first,
         end=end,
-        holders=lambda: transport.stage_peers(network.directory.alive()) if may_hand_over else [],
+        peers=TrainerDirectory(network.directory, reputation, may_hand_over=may_hand_over),
         bits=bits,
         back_bits=back_bits,
         adapts_bits=not run.averaging.method.is_exact,
-        is_ready=steps.is_ready,
-        is_alive=lambda peer_id: peer_id in network.directory.alive(),
-        first_held=lambda peer_id: transport.first_held(network.directory, peer_id),
-        is_caught=reputation.is_caught,
+        versions=steps,
+        listener=listener,
     )
     chain.stage_runner.fragment_work = plan.planner.fragments().work
     numbers = itertools.count(int(time.time() * 1000) * NUMBERS_A_MS)
@@ -146,25 +169,15 @@ async def start_pipeline_service(
         router,
         reputation,
         numbers=numbers,
-        spawn=averager.context.spawn,
+        tasks=averager.context.tasks,
         rng=random.Random(),
     )
 
-    def new_origin(stream: TextStream, on_done: Callable[[float, int], None]) -> Origin:
-        return Origin(
-            network.peer_id,
-            chain,
-            link_calls,
-            draw=lambda: next_batch_async(stream, microbatch_sequences(run)),
-            numbers=numbers,
-            max_in_flight=chain.max_in_flight,
-            on_done=on_done,
-            warn=warn,
-        )
-
     time_account = TimeAccount(chain, work, averager.gate)
     averager.context.spawn(time_account.run())
-    service = PipelineService(work, compute, steps, chain, new_origin, boundary, time_account)
+    service = PipelineService(
+        work, compute, steps, chain, boundary, time_account, averager.context, link_calls, numbers
+    )
     service.limit_in_flight(plan.planner, range(*plan.fragment_span), plan.max_in_flight)
     transport.register_handlers(chain, network.endpoint)
     network.directory.subscribe(on_ended=chain.on_ended)

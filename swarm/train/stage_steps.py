@@ -9,7 +9,6 @@ instead, and the next step waits for the round.
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable
 
 import torch
 
@@ -17,7 +16,7 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.gate import Gate
 from swarm.averaging.state.scaling import last_parallelism
 from swarm.config import RunConfig
-from swarm.data.base.text_stream import TextStream, next_batch_async
+from swarm.data.base.text_stream import next_batch_async
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.origin import Origin
 from swarm.train.memory.microbatches import microbatch_sequences, steps_ahead
@@ -25,7 +24,6 @@ from swarm.train.optim.step_size import OwnStep
 from swarm.train.step.offloaded_stage import OffloadedStage
 from swarm.train.updates import Updates
 
-OnStep = Callable[[float, int], None]
 STANDBY_POLL_S = 0.25
 """how often a peer without a seat checks whether it has one"""
 ROUND_POLL_S, PAUSE_POLL_S = 0.01, 0.05
@@ -84,11 +82,11 @@ class StageSteps:
         """Whether the fragments [start, end) may compute a microbatch that asks for `version`."""
         return True
 
-    async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
-        """Send this peer's text down the pipeline until `until()`. `origin` itself has `stream` and `on_step` too."""
-        while not until():
-            await origin.run(until=lambda: until() or not self._gate.may_read())
-            if not until():
+    async def originate(self, origin: Origin) -> None:
+        """Send this peer's text down the pipeline while the gate is open, until the origin is told to end."""
+        while not origin.is_ending:
+            await origin.run(until=lambda: origin.is_ending or not self._gate.may_read())
+            if not origin.is_ending:
                 await asyncio.sleep(STANDBY_POLL_S)
 
     def _fills_step(self, fragment: int, tokens: int) -> bool:
@@ -144,19 +142,19 @@ class AdaptiveSteps(StageSteps):
             self._surplus[fragment] = surplus
         return steps > 0
 
-    async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
+    async def originate(self, origin: Origin) -> None:
         def on_done(loss: float, tokens: int, seconds: float) -> None:
             self.size.record(seconds)
-            on_step(loss, tokens)
+            origin.listener.on_step(loss, tokens)
 
         while True:
             ahead = await origin.wait_for_steps(self._steps_ahead())
-            if until():
+            if origin.is_ending:
                 return
             if not self._gate.may_read():
                 await asyncio.sleep(poll_interval_s(self._gate))
             else:
-                batch = await next_batch_async(stream, self.size.rows)
+                batch = await next_batch_async(origin.stream, self.size.rows)
                 microbatches = batch.split(microbatch_sequences(self._run))
                 await origin.send_step(microbatches, self._compute.training_loss, ahead=ahead, on_done=on_done)
 
@@ -167,22 +165,22 @@ class SyncSteps(StageSteps):
     def is_ready(self, start: int, end: int, version: int) -> bool:
         return all(state.version >= version for state in self._averager.states() if start <= state.fragment < end)
 
-    async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
+    async def originate(self, origin: Origin) -> None:
         """Alternate between a batch and a round of every fragment."""
-        while not until():
+        while not origin.is_ending:
             if not self._gate.may_read():
                 await asyncio.sleep(poll_interval_s(self._gate))
                 continue
-            batch = await next_batch_async(stream, self._run.train.batch_sequences)
+            batch = await next_batch_async(origin.stream, self._run.train.batch_sequences)
             version = min(state.version for state in self._averager.states())
             loss, tokens = await origin.step(batch.split(microbatch_sequences(self._run)), version=version)
             if not tokens:  # every microbatch was left out: there is nothing to average, and no round to wait for
                 continue
-            on_step(loss, tokens)
+            origin.listener.on_step(loss, tokens)
             deadline = time.monotonic() + self._run.averaging.max_round_s
             # nothing is pending if another holder computed a fragment, but the step ends only with its round
             while not self.is_ready(0, self._run.fragments, version + 1) or any(self._averager.pending()):
-                if until() or time.monotonic() >= deadline:
+                if origin.is_ending or time.monotonic() >= deadline:
                     break
                 await asyncio.sleep(ROUND_POLL_S)
 

@@ -32,6 +32,8 @@ from swarm.host.hardware.stay_awake import stay_awake
 from swarm.network.network import Network
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import PieceLimits, TimeShares
+from swarm.pipeline.loss_listener import LossListener
+from swarm.pipeline.origin import Origin
 from swarm.pipeline.span import Microbatch
 from swarm.train.boundary import Boundary
 from swarm.train.fast_paths import trials_of
@@ -41,7 +43,7 @@ from swarm.train.meter import SPEED_WINDOW_S, TrainingMeter
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.schedule import TrainingSchedule
 from swarm.train.serving import PipelineService, start_pipeline_service
-from swarm.train.stage_steps import STANDBY_POLL_S, OnStep, poll_interval_s
+from swarm.train.stage_steps import STANDBY_POLL_S, poll_interval_s
 from swarm.train.step.grpo import GrpoStep
 from swarm.train.step.training_step import TrainingStep
 
@@ -61,46 +63,22 @@ USUAL_THREAD_FLOPS, USUAL_STEP_OVERHEAD_S = 40e9, 0.02
 """A lone peer estimates the time of a step from these, since a measurement would differ from run to run"""
 
 
-class OwnMicrobatches:
-    """Sends a peer's own text down the pipeline while it holds the first stage. It runs on the network's event loop,
-    from its creation until `stop`."""
+class Trainer(TrainingMeter, LossListener):
+    """Runs the training thread, from `start` until `stop`. An error that ends it is stored in `error`.
 
-    def __init__(
-        self,
-        serving: PipelineService,
-        stream: TextStream,
-        *,
-        on_step: OnStep,
-        on_skipped: Callable[[], None],
-        on_error: Callable[[Exception], None],
-    ) -> None:
-        self.origin = serving.new_origin(stream, on_step)
-        self.origin.on_skipped = on_skipped
-        self._is_ending = False
-
-        async def send() -> None:
-            try:
-                with contextlib.suppress(TextClosed):  # the peer leaves, and finishes what is in flight
-                    await serving.steps.originate(self.origin, stream, on_step=on_step, until=lambda: self._is_ending)
-                await self.origin.finish()
-            except Exception as error:
-                on_error(error)
-
-        self._task = asyncio.create_task(send())
-
-    async def stop(self, *, deadline_s: float) -> None:
-        """Send no new microbatches. Those that are not done by the deadline are dropped and not counted."""
-        self._is_ending = True
-        await asyncio.wait([self._task], timeout=deadline_s)
-        await cancel_and_wait([self._task])  # first, or it would send the remaining pieces of its step
-        await self.origin.stop()
-
-
-class Trainer(TrainingMeter):
-    """Runs the training thread.
-
-    `held` has the swarm's newest weights. `stream` is given if it has the first fragment, and `on_step` is called after
-    each step or microbatch of that text. `build_step` describes the other arguments."""
+    Args:
+        held: This peer's part of the model, with the swarm's newest weights.
+        plan: How that part is held in memory.
+        averager: Is told of each inner step, and has the gate.
+        schedule: Gives the learning rate.
+        network: Connects this peer to other stages.
+        boundary: Lets rounds write to the weights between two microbatches.
+        device: The device that computes.
+        stream: This peer's text, if it holds the first fragment.
+        listener: Hears of the losses.
+        sampler: Generates the answers of a run with rewards.
+        cache_home: The home folder, for compiled code. Without it, no fast path is tried.
+    """
 
     def __init__(
         self,
@@ -115,7 +93,7 @@ class Trainer(TrainingMeter):
         stream: TextStream | None,
         sampler: RolloutSampler | None = None,
         cache_home: Path | None = None,
-        on_step: OnStep = lambda loss, tokens: None,
+        listener: LossListener,
     ) -> None:
         super().__init__()
         self._run = averager.context.run
@@ -124,9 +102,7 @@ class Trainer(TrainingMeter):
         self._network = network
         self._stream = stream
         self._precision = plan.precision
-        self._on_step = on_step
-        self.on_skipped_step: Callable[[], None] = lambda: None
-        """Called instead of `on_step` if the loss or a gradient is not finite"""
+        self._listener = listener
         self.is_whole_model = len(held.fragments) == self._run.fragments
         self.step = build_step(
             held,
@@ -140,12 +116,16 @@ class Trainer(TrainingMeter):
         )
         self.may_compile = self.step.compute.trials.may_compile
         self.serving: PipelineService = network.run(
-            start_pipeline_service(self._run, self.step, averager, schedule, network, boundary, plan=plan)
+            start_pipeline_service(
+                self._run, self.step, averager, schedule, network, boundary, plan=plan, listener=listener
+            )
         )
         self.serving.compute.gradients.subscribe(self._step_for_pipeline)
         if device.type == "cpu" and self.is_whole_model and self._run.averaging.method.has_inner_steps:
             averager.context.keep_step_while_alone(usual_token_s(plan.planner))
-        self._own_microbatches: OwnMicrobatches | None = None
+        self._origin: Origin | None = None
+        """This sends this peer's own text down the pipeline, while it holds the first stage."""
+        self._sending: asyncio.Task[None] | None = None
         self._inference_numbers = itertools.count(int(time.time()))
         """Far below those of the microbatches that train"""
         self._worked_at = 0.0
@@ -168,7 +148,7 @@ class Trainer(TrainingMeter):
         to call twice."""
         self._left_at = time.monotonic()
         self.step.close()
-        if self._thread.is_alive() and self._own_microbatches is not None:
+        if self._thread.is_alive() and self._origin is not None:
             deadline_s = 0.0 if self._averager.is_complete() else self._drain_s
             with contextlib.suppress(Exception):
                 self._network.run(self.stop_origin(deadline_s=deadline_s), timeout_s=2 * self._drain_s)
@@ -251,7 +231,7 @@ class Trainer(TrainingMeter):
             return
         steps.size.record(time.monotonic() - began)
         self.count(batch.numel(), for_others=steps.weighted_tokens)
-        self._stepped(result.loss, batch.numel())
+        self.on_step(result.loss, batch.numel())
         if self._run.averaging.method.is_lockstep:
             self._wait_for_round()
         elif self._averager.context.keeps_step():
@@ -265,9 +245,12 @@ class Trainer(TrainingMeter):
         if steps.weighted_tokens > before and not self.is_whole_model:
             self.record_total(steps.weighted_tokens)
 
-    def _stepped(self, loss: float, tokens: int) -> None:
+    def on_step(self, loss: float, tokens: int) -> None:
         self.record_loss(loss)
-        self._on_step(loss, tokens)
+        self._listener.on_step(loss, tokens)
+
+    def on_skipped_step(self) -> None:
+        self._listener.on_skipped_step()
 
     def _remaining_tokens(self) -> int:
         return self._averager.total_tokens() - self._averager.swarm_tokens() if self._left_at is None else 0
@@ -331,20 +314,35 @@ class Trainer(TrainingMeter):
     async def start_origin(self, stream: TextStream) -> None:
         """Begin to make microbatches of this peer's own text, since it now serves the first fragment."""
         if self._left_at is None:
-            self._own_microbatches = OwnMicrobatches(
-                self.serving, stream, on_step=self._stepped, on_skipped=self.on_skipped_step, on_error=self._fail
-            )
+            self._origin = self.serving.new_origin(stream, self)
+            self._sending = asyncio.create_task(self._send_own_text(self._origin))
+
+    async def _send_own_text(self, origin: Origin) -> None:
+        try:
+            with contextlib.suppress(TextClosed):  # the peer leaves, and finishes what is in flight
+                await self.serving.steps.originate(origin)
+            await origin.finish()
+        except Exception as error:
+            self.error = error
+            self._stop.set()
 
     async def stop_origin(self, *, deadline_s: float) -> None:
-        if self._own_microbatches is not None:
-            await self._own_microbatches.stop(deadline_s=deadline_s)
-            self._own_microbatches = None
+        """Send no new microbatches. Those that are not done by the deadline are dropped and not counted."""
+        origin = self._origin
+        sending = self._sending
+        if origin is None or sending is None:
+            return
+        origin.end()
+        await asyncio.wait([sending], timeout=deadline_s)
+        await cancel_and_wait([sending])  # first, or it would send the remaining pieces of its step
+        await origin.stop()
+        self._origin = self._sending = None
 
     def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int]) -> None:
         """Take only the microbatches that fit into memory beside these fragments, from now on."""
         self.serving.limit_in_flight(planner, held, planner.max_in_flight(held))
-        if self._own_microbatches is not None:
-            self._own_microbatches.origin.in_flight_limit.largest = self.serving.chain.max_in_flight
+        if self._origin is not None:
+            self._origin.in_flight_limit.largest = self.serving.chain.max_in_flight
 
     async def measure_loss(self, batch: Batch) -> float | None:
         """The pipeline's loss on a batch that is not trained on; None if it is not finite. Raises NetworkError, also
@@ -353,10 +351,6 @@ class Trainer(TrainingMeter):
             raise PeerRefused("this peer is leaving")
         answer = await self.serving.chain.infer_own(next(self._inference_numbers), batch)
         return answer.loss if answer.finite else None
-
-    def _fail(self, error: Exception) -> None:
-        self.error = error
-        self._stop.set()
 
 
 def usual_token_s(planner: MemoryPlanner) -> float:

@@ -4,7 +4,7 @@ It takes an optimizer step at the swarm's learning rate, and tells the averager.
 to the next round instead, which takes the step.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -15,6 +15,7 @@ from swarm.averaging.state.control import NO_CHANGES
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.host import operations
+from swarm.network.network import Network
 from swarm.train.schedule import TrainingSchedule
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import StepResult, TrainingStep
@@ -49,7 +50,7 @@ class Updates:
     """Applies gradients to the working weights, and reports their tokens to the averager. Use it on the training
     thread.
 
-    `announce` notifies the other peers of a `sync` run that there are gradients to average."""
+    Through `network`, it notifies the other peers of a `sync` run that there are gradients to average."""
 
     def __init__(
         self,
@@ -57,14 +58,13 @@ class Updates:
         fragments: FragmentSet,
         averager: Averager,
         schedule: TrainingSchedule,
-        *,
-        announce: Callable[[], object] = lambda: None,
+        network: Network | None = None,
     ) -> None:
         self.fragments = fragments
         self._run = run
         self._averager = averager
         self._schedule = schedule
-        self._announce = announce
+        self._network = network
         self._changes = NO_CHANGES
         self._weight_decay = run.train.weight_decay
         self._discards: dict[int, int] = {}
@@ -118,7 +118,8 @@ class Updates:
             weights = self.fragments[index].weights
             gradients = {name: one.grad.mul_(density) for name, one in weights.items() if one.grad is not None}
             self._averager.trained_fragment(index, tokens, gradients)
-        self._announce()
+        if self._network is not None:
+            self._network.submit(self._averager.announce())
 
     def _follow_run(self) -> None:
         """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights, and

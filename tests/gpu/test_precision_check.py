@@ -233,7 +233,7 @@ def test_a_repeated_check_leaves_the_microbatches_in_flight_right(monkeypatch):
     def gradient_of(first, between):
         compute = stage_compute(first.step)
         first.check.control(compute.spans, compute.graphs)
-        compute.before_pass = first.check.before_pass
+        compute.pass_check = first.check
         hidden = compute.forward(0, UNSEEN.tokens, start=0, end=1, tokens=32)
         between()
         compute.backward(0, torch.ones_like(hidden))
@@ -291,7 +291,7 @@ def test_a_later_stage_checks_the_first_row_that_reaches_it():
     last = Peer(AUTOCAST, large_scores, part=(1, 2))
     assert len(first.events) == 1 and not last.events
     compute = stage_compute(last.step)
-    compute.before_pass = last.check.before_pass
+    compute.pass_check = last.check
     hidden = stage_compute(first.step).forward(0, UNSEEN.tokens, start=0, end=1, tokens=32, keep=False)
     for key in range(2):
         compute.loss(key, hidden, UNSEEN.tokens, start=1, end=2)

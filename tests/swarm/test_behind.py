@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.pipeline.transport import stage_peers
+from swarm.pipeline.stage_directory import stage_peers
 from tests.swarm.support import QUICK, peers_in_process, wait_until, write_run
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from swarm.model.structure import Structure
-from swarm.pipeline.transport import stage_peers
+from swarm.pipeline.stage_directory import stage_peers
 from tests.swarm.support import GPTJ, peers_in_process, wait_until, write_run
 
 

@@ -25,6 +25,7 @@ from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.routing import Router
+from swarm.pipeline.stage_directory import StageDirectory
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.checks.precision_check import PrecisionCheck
 from swarm.train.fragment_tensors import FragmentTensors, join_fragments
@@ -43,7 +44,7 @@ def compute_for_answers(plan: HoldingPlan, tensors: HeldTensors, device: torch.d
     step = TrainingStep(stage, fragments, run, **mode.step_options(device))
     compute, precision = stage_compute(step), plan.precision or PrecisionCheck(run, mode, device)
     precision.control(step.compute, compute.graphs)
-    compute.before_pass = precision.before_pass
+    compute.pass_check = precision
     return compute
 
 
@@ -96,9 +97,7 @@ class Answerer:
             ),
             first=0,
             end=0,
-            holders=lambda: transport.stage_peers(network.directory.alive()),
-            is_alive=lambda peer_id: peer_id in network.directory.alive(),
-            first_held=lambda peer_id: None,  # so it trains for nobody
+            peers=StageDirectory(network.directory),
             bits=bits,
             back_bits=back_bits,
             adapts_bits=not run.averaging.method.is_exact,

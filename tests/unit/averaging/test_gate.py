@@ -123,9 +123,9 @@ def test_a_first_stage_reads_only_while_the_gate_is_open(steps_class, make_run):
     async def scenario():
         averager = SimpleNamespace(gate=Gate(), states=list)
         averager.gate.hold(Reason.FULL_DISK)
-        origin = mock.AsyncMock(run=run)
+        origin = mock.AsyncMock(run=run, stream=stream, is_ending=False)
         steps = steps_class(make_run(), mock.Mock(), mock.Mock(), averager, mock.Mock())
-        sending = asyncio.create_task(steps.originate(origin, stream, print, lambda: False))
+        sending = asyncio.create_task(steps.originate(origin))
         await asyncio.sleep(0.01)
         assert not sending.done()
         averager.gate.release(Reason.FULL_DISK)

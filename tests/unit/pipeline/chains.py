@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from swarm.network.wire import records
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.inference_client import InferenceClient
+from swarm.pipeline.loss_listener import LossListener
 from swarm.pipeline.messages import Bits, MicrobatchNotice, MicrobatchRequest, MicrobatchVerdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.origin import Origin
@@ -135,7 +137,7 @@ class Processor:
                     break
 
 
-class Peer:
+class Peer(LossListener):
     """Stands in for the endpoint, the directory and the training thread of one peer with fragments [first, end)."""
 
     def __init__(self, world: World, name: str, first: int, end: int, *, service_s: float = 0.05) -> None:
@@ -158,14 +160,11 @@ class Peer:
             self.router,
             first=first,
             end=end,
-            holders=self.holders,
-            is_alive=lambda peer_id: not world.peers[peer_id].forgotten,
-            first_held=world.first_held,
+            peers=self,
             shape=ModelShape(world.num_fragments, HIDDEN, VOCABULARY, 10 * LENGTH, LENGTH, 2 * LENGTH),
             bits=world.bits,
             back_bits=world.back_bits,
             adapts_bits=world.adapts_bits,
-            is_caught=self.reputation.is_caught,
         )
         self.losses: list[float] = []
         self.answering: set[asyncio.Task[Any]] = set()
@@ -175,6 +174,18 @@ class Peer:
         """A directory notices a death some seconds late, so the dead are in it."""
         others = (p for p in self.world.peers.values() if p is not self and not p.forgotten)
         return [StagePeer(p.id, p.first, p.end) for p in others if p.first < p.end]
+
+    def is_alive(self, peer_id: str) -> bool:
+        return not self.world.peers[peer_id].forgotten
+
+    def first_held(self, peer_id: str) -> int | None:
+        return self.world.first_held(peer_id)
+
+    def is_caught(self, peer_id: str) -> bool:
+        return self.reputation.is_caught(peer_id)
+
+    def on_step(self, loss: float, tokens: int) -> None:
+        self.losses.append(loss)
 
     forgotten = False
     is_trainer = True
@@ -192,10 +203,11 @@ class Peer:
             self.id,
             self.chain,
             self,
-            draw=lambda: left.pop(0),
+            SimpleNamespace(may_wait=False, next_batch=lambda rows: left.pop(0)),
+            rows=1,
             numbers=self.numbers,
             max_in_flight=credit,
-            on_done=lambda loss, tokens: self.losses.append(loss),
+            listener=self,
             warn=warn,
         )
         return made, lambda: not left
@@ -327,7 +339,7 @@ class Visitor(Peer):
             self,
             self.router,
             shape=self.chain.shape,
-            holders=self.holders,
+            peers=self,
             bits=world.bits,
             back_bits=world.back_bits,
         )

@@ -1,5 +1,6 @@
 """What a peer refuses: microbatches of impossible sizes, training for strangers, and more than there is room for."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import BUSY, WAITING_S, Admission, check_size
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import BLOCKS, MicrobatchRequest
-from swarm.pipeline.transport import first_held
+from swarm.pipeline.stage_directory import TrainerDirectory
 
 SHAPE = ModelShape(4, 8, 1000, max_tokens=64, sequence_length=8, max_length=16)
 A, B, C, STRANGER = (name * 20 for name in "ABCS")
@@ -30,7 +31,8 @@ class Clock:
 
 
 def admission(clock: Clock | None = None) -> Admission:
-    return Admission(encodings=[BLOCKS], first_held=HELD.get, clock=clock or Clock())
+    peers = SimpleNamespace(first_held=HELD.get, is_caught=lambda peer_id: False)
+    return Admission(peers, encodings=[BLOCKS], clock=clock or Clock())
 
 
 def room(made: Admission, asked: MicrobatchRequest, here: list[MicrobatchRequest], *, places: int = 8) -> bool:
@@ -144,7 +146,8 @@ def test_statuses_say_who_trains_and_from_which_fragment_on() -> None:
             return peer_id == "far"
 
     directory: Any = Directory()
-    found = {name: first_held(directory, name) for name in ("first", "last", "joins", "meets", "far", "unknown")}
+    peers = TrainerDirectory(directory, reputation=None)
+    found = {name: peers.first_held(name) for name in ("first", "last", "joins", "meets", "far", "unknown")}
     assert found == {"first": 0, "last": 2, "joins": None, "meets": None, "far": 0, "unknown": None}
 
 

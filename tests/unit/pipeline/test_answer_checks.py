@@ -13,6 +13,7 @@ from swarm.errors import PeerRefused
 from swarm.network.access import reputation
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
+from swarm.network.wire.background_tasks import TaskSet
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.answer_checks import MOST, SAVINGS, USUAL_RATE, AnswerChecks
 from swarm.pipeline.messages import MicrobatchRequest
@@ -51,7 +52,7 @@ def check_answers(peer: Peer, *, seed: int = 0) -> AnswerChecks:
         peer.router,
         peer.reputation,
         numbers=peer.numbers,
-        spawn=asyncio.ensure_future,
+        tasks=TaskSet(),
         rng=random.Random(seed),
     )
 

@@ -145,7 +145,7 @@ def test_a_dead_origin_makes_room_and_one_that_is_alive_keeps_its_places(dead: b
         world = World(2, seed=3)
         gone, other, peer = Peer(world, "gone", 0, 1), Peer(world, "other", 0, 1), Peer(world, "peer", 1, 2)
         peer.chain.max_in_flight = 2
-        peer.chain._is_alive = lambda peer_id: not (dead and peer_id == gone.id)
+        peer.is_alive = lambda peer_id: not (dead and peer_id == gone.id)
         for number in (1, 2):
             await ask(world, gone, peer, number=number)
         with pytest.raises(PeerRefused, match=admission.BUSY):

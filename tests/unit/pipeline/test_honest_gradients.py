@@ -14,6 +14,7 @@ from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerGone
 from swarm.events import Event
 from swarm.network.access.reputation import Reputation
+from swarm.network.wire.background_tasks import TaskSet
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
@@ -117,7 +118,7 @@ def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
             router,
             reputation,  # type: ignore[arg-type]
             numbers=itertools.count(count),
-            spawn=asyncio.ensure_future,
+            tasks=TaskSet(),
             rng=random.Random(0),
         )
         measure = checks._cosine

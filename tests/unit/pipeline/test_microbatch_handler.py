@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import random
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -404,7 +405,7 @@ def test_a_version_that_does_not_come_is_not_waited_for_for_ever(monkeypatch: py
         world = World(1, seed=11)
         peer = Peer(world, "a", 0, 1)
         at = [0]
-        peer.chain.stage_runner._is_ready = lambda start, end, version: at[0] >= version
+        peer.chain.stage_runner._versions = SimpleNamespace(is_ready=lambda start, end, version: at[0] >= version)
         with pytest.raises(PeerRefused, match="version 3 did not arrive"):
             await peer.chain.run_own(0, Batch(tokens), version=3)
         asyncio.get_running_loop().call_later(1, at.__setitem__, 0, 3)

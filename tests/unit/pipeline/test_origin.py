@@ -1,14 +1,14 @@
 """The origin: how many microbatches are under way, and its verdicts."""
 
 import asyncio
-import itertools
+from unittest import mock
 
 import pytest
 
 from simulators.simulated_swarm import play
 from swarm.data.base.batch import Batch
 from swarm.pipeline import origin as origins
-from swarm.pipeline.origin import InFlightLimit, Origin
+from swarm.pipeline.origin_tuning import InFlightLimit
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import in_one_process, microbatches
 
@@ -75,12 +75,13 @@ def test_text_may_come_later() -> None:
         peer, left = Peer(world, "a", 0, 1), list(texts)
         Peer(world, "b", 1, 2)
 
-        async def draw() -> Batch:
+        async def draw(stream, rows) -> Batch:
             await asyncio.sleep(3.0)
             return Batch(left.pop(0))
 
-        made = Origin("a", peer.chain, peer, draw=draw, numbers=itertools.count(), max_in_flight=2)
-        await made.run(until=lambda: not left)
+        made, _ = peer.origin([])
+        with mock.patch("swarm.pipeline.origin.next_batch_async", draw):
+            await made.run(until=lambda: not left)
         assert largest_error(sums(world), wanted) < 1e-5
         await made.run(until=lambda: True)  # nothing is under way: it ends at once
 

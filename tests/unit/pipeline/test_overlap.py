@@ -84,12 +84,21 @@ class Stage(chains.Peer):
             self.parameters[name].data -= 0.1 * gradient
         return True
 
+    def on_step(self, loss, tokens):
+        self.done.append(tokens)
+
     async def train(self, steps=STEPS, *, tuner=None) -> None:
         batches = [packed(seed=seed) for seed in range(steps)]
-        stream = SimpleNamespace(may_wait=False, next_batch=lambda rows: batches.pop(0))
         origin, _ = self.origin([])
+
+        def next_batch(rows):
+            if len(batches) == 1:
+                origin.end()
+            return batches.pop(0)
+
+        origin.stream = SimpleNamespace(may_wait=False, next_batch=next_batch)
         origin._tuner = tuner or SimpleNamespace(count=PIECES, record=lambda seconds, stages: None)
-        await self.steps.originate(origin, stream, lambda loss, tokens: self.done.append(tokens), lambda: not batches)
+        await self.steps.originate(origin)
         await origin.finish()
 
 

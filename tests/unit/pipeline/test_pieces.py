@@ -17,7 +17,7 @@ from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.admission import check_size
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import MicrobatchRequest
-from swarm.pipeline.origin import PieceTuner
+from swarm.pipeline.origin_tuning import PieceTuner
 from swarm.pipeline.pieces import cut, in_pipeline_order
 from swarm.train.optim.step_size import OwnStep
 from swarm.train.stage_steps import AdaptiveSteps
