@@ -46,10 +46,14 @@ from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0
-"""interval between two updates of the swarm's token count"""
+"""interval between two updates of the swarm's token count."""
 
 
 class Averager(RunView):
+    """Averages the fragments that this peer holds with their other holders.
+
+    It owns its state: other code asks it or calls its methods, and assigns to none of its attributes."""
+
     def __init__(
         self,
         context: RoundContext,
@@ -141,8 +145,14 @@ class Averager(RunView):
         self._fragments.is_leaving = True
 
     async def sync_all(self) -> int:
-        """Bring every held fragment to the swarm's newest tip; returns how many were downloaded. Raises StateError if a
-        newer tip exists and no peer can give it."""
+        """Bring every held fragment to the swarm's newest tip. Call it before `start`.
+
+        Returns:
+            The number of fragments that were downloaded.
+
+        Raises:
+            StateError: A newer tip exists, and no peer can give it.
+        """
         self.synchronizer.backlog.is_joining = not self.is_serving
         appliers = self._fragments.appliers()
         stored = sum(one.results.log.num_commits_after(one.ledger.state.version) for one in appliers)
@@ -151,8 +161,10 @@ class Averager(RunView):
 
     async def _sync(self, applier: CommitApplier) -> bool:
         """Take this peer's own spare copy, rebuild the fragment, or download it. Returns whether it was downloaded."""
-        if self.spares is not None and (own := await self.spares.load(applier.fragment, applier.ledger.state.tokens)):
-            await applier.adopt(own)
+        if self.spares is not None:
+            own_copy = await self.spares.load(applier.fragment, applier.ledger.state.tokens)
+            if own_copy is not None:
+                await applier.adopt(own_copy)
         if self.is_serving and self._is_left_with_strangers(applier.fragment):
             await self._take_unanimous_copy(applier)
         if self._rebuilder is not None and await self._rebuilder.rebuild(applier):
@@ -167,13 +179,15 @@ class Averager(RunView):
         """Take a fragment as a keeper of spare copies would. The stages of an open run are strangers to each other, and
         the peer through which this one has joined may be the one that is gone."""
         own = applier.ledger.state
-        copy = await self.synchronizer.fetch(StateShape.of(own), better_than=own if applier.start_is_valid else None)
+        better_than = own if applier.start_is_valid else None
+        copy = await self.synchronizer.fetch(StateShape.of(own), better_than=better_than)
         if copy is not None:
             await applier.adopt(copy)
 
     def can_add(self, index: int) -> bool:
-        """Whether this peer can begin to hold the fragment. False if this peer would take the fragment from none of its
-        holders, or if the swarm waits for one."""
+        """Return whether this peer can begin to hold the fragment.
+
+        It cannot if it would take the fragment from none of its holders, or if the swarm waits for one."""
         is_refused = self._tips_elsewhere(index) and self.synchronizer.sources.has_only_unknown_holders(index)
         return not is_refused and index not in self.last_holders.awaited
 
@@ -193,22 +207,30 @@ class Averager(RunView):
             self.context.spawn(self.last_holders.poll_forever())
 
     def keep_all_copies(self, tokens: Mapping[int, int]) -> None:
-        """Copy every fragment, and not only the assigned ones. `tokens`: of the copies that this peer has already."""
+        """Copy every fragment, and not only the assigned ones. `tokens` describes the copies that this peer has
+        already."""
         assert self._spare_keeper is not None
         self._spare_keeper.keeps_all = True
         for index, count in tokens.items():
             self._token_counter.on_released(index, count)
 
     async def stop(self) -> None:
+        """End all rounds and transfers, and delete the files that were kept for other peers."""
         self._fragments.is_serving = False
-        await cancel_and_wait([task for task in [self._tick_task, *self.context.tasks] if task is not None])
+        tasks = [self._tick_task, *self.context.tasks]
+        await cancel_and_wait([task for task in tasks if task is not None])
         for fragment in list(self._fragments.values()):
             await fragment.delete_files()
 
     # -- what training sees -----------------------------------------------------------------------------------------
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
-        """Record an inner step of all fragments. Called on the training thread; only `sync` runs give `gradients`."""
+        """Record an inner step of all fragments. Call it on the training thread.
+
+        Args:
+            tokens: The tokens of the step.
+            gradients: In a `sync` run, the gradients that the next round averages instead of the drift.
+        """
         for fragment in self._fragments.ready():
             fragment.ledger.trained(tokens, gradients)
 
@@ -241,11 +263,11 @@ class Averager(RunView):
                 fragment.applier.discard_surplus()
 
     def states(self) -> list[GlobalState]:
-        """The states of the fragments held, in their order in the run."""
+        """Return the states of the fragments held, in their order in the run."""
         return self._fragments.states()
 
     def ledgers(self) -> dict[int, Ledger]:
-        """Fragment -> its ledger, of the fragments held."""
+        """Return the ledger of each held fragment, by its index."""
         return {fragment.index: fragment.ledger for fragment in self._fragments.ready()}
 
     def appliers(self) -> list[CommitApplier]:
@@ -253,41 +275,44 @@ class Averager(RunView):
         return [fragment.applier for fragment in self._fragments.ready()]
 
     def commits(self, states: Iterable[GlobalState]) -> dict[int, list[Commit]]:
-        """The commits that led to these states of this peer, by fragment (`CommitHistory.leading_to`)."""
+        """Return the commits that led to these states of this peer, by fragment (`CommitHistory.leading_to`)."""
         held = {fragment.index: fragment.applier.history for fragment in self._fragments.ready()}
         return {s.fragment: held[s.fragment].leading_to(s.version, s.digest) for s in states if s.fragment in held}
 
     def pending(self) -> list[int]:
-        """Tokens that are in no commit yet, one number for each fragment of the run. Empty where `tips` is."""
+        """Return the tokens that are in no commit yet, for each fragment of the run. The list is empty if `tips` is."""
         held = {fragment.index: fragment.ledger.pending_tokens for fragment in self._fragments.ready()}
-        return [held.get(index, 0) for index in range(self.context.run.fragments)] if self.is_serving and held else []
+        if not self.is_serving or not held:
+            return []
+        return [held.get(index, 0) for index in range(self.context.run.fragments)]
 
     def round_bytes(self) -> int:
-        """The usual size of one contribution to each fragment that this peer holds."""
+        """Return the usual size of one contribution to each fragment that this peer holds."""
         return sum(fragment.rounds.member.uplinks.contribution_bytes for fragment in self._fragments.ready())
 
     def abstains(self) -> list[int]:
-        """Fragments of which this peer opposes no new version, since it may have missed some."""
+        """Return the fragments of which this peer opposes no new version, since it may have missed some."""
         return [applier.fragment for applier in self.appliers() if applier.is_damaged or applier.voters.abstains()]
 
     def lacks_intact_copy(self) -> bool:
-        """Whether the files of a state are damaged, and no other peer can restore it."""
+        """Return whether the files of a state are damaged, and no other peer can restore it."""
         return any(state.has_damaged_files and not self.synchronizer.may_restore(state) for state in self.states())
 
     def swarm_tokens(self) -> int:
-        """Tokens in committed rounds, of the fragment that has fewest. Other holders report the fragments that this
-        peer lacks."""
+        """Return the committed tokens of the fragment that has fewest. Other holders report those that this peer
+        lacks."""
         own = {state.fragment: state.tokens for state in self.states()}
         return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbors have old states
 
     def awaited_peers(self) -> set[str]:
-        """The peers that are known to hold up rounds. Call it on the network's event loop."""
+        """Return the peers that are known to hold up rounds. Call it on the network's event loop."""
         missing = {peer_id for fragment in self._fragments.ready() for peer_id in fragment.rounds.opener.missing}
         return set(self.context.delays.slow_peers()) or missing or self._waits.stalled_stages
 
     def estimated_tokens(self) -> int:
-        """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. Pending tokens
-        that others report count up to one round, which limits how far a false report can move the schedule."""
+        """Return the committed and the pending tokens of the whole swarm, for the schedule.
+
+        Pending tokens that others report count up to one round, which limits how far a false report can move it."""
         certain = self.swarm_tokens() + max(self.pending(), default=0)
         credible = method_of(self.context.run).pace.credible_tokens(self.states())
         estimate = max(certain, min(self._trained_tokens, certain + credible))
@@ -299,11 +324,11 @@ class Averager(RunView):
         return max(estimate, min(expected, default=0))
 
     def changes(self) -> Changes:
-        """The owner's newest changes that this peer knows of, even if no commit has them yet."""
+        """Return the owner's newest changes that this peer knows of, even if no commit has them yet."""
         return self.context.amendments.newest_changes(self.states())
 
     def is_complete(self) -> bool:
-        """Whether the run has all its tokens or was stopped, and this peer is not about to get a rollback."""
+        """Return whether the run has all its tokens or was stopped, and this peer is not about to get a rollback."""
         states = self._fragments.followed_states()
         if any(state.control.is_rolled_back_by(self.context.amendments.next_for(state)) for state in states):
             return False
@@ -312,7 +337,14 @@ class Averager(RunView):
         return self.changes().is_stopped or self.swarm_tokens() >= self.total_tokens()
 
     async def wait_until_committed(self, *, deadline_s: float) -> bool:
-        """Wait until everything that this peer trained is in commits or discarded. Returns False on timeout."""
+        """Wait until everything that this peer has trained is in commits or discarded.
+
+        Args:
+            deadline_s: The longest wait. A returning peer does not wait at all, since it joins no round.
+
+        Returns:
+            Whether nothing is pending any more.
+        """
         clock = asyncio.get_running_loop().time
         deadline = clock() + deadline_s
         while any(self.pending()) and clock() < deadline and not self.context.is_returning:
@@ -320,21 +352,21 @@ class Averager(RunView):
         return not any(self.pending())
 
     def slowest_round_s(self) -> float:
-        """The time that the bytes of a round of each fragment take on a slow line, and its arithmetic on a slow
+        """Return the time that the bytes of a round of each fragment take on a slow line, and its arithmetic on a slow
         computer. It is 0 while this peer is too far behind to take part."""
         if self.gate.is_held_for(*UNFIT_WEIGHTS):
             return 0.0
         size = self.round_bytes() if self.context.directory.alive() else 0
-        return 2 * size / result_fetcher.SLOW_BYTES_PER_S + sum(
-            one.applier.slowest_compute_s for one in self._fragments.ready()
-        )
+        transfer_s = 2 * size / result_fetcher.SLOW_BYTES_PER_S
+        compute_s = sum(applier.slowest_compute_s for applier in self.appliers())
+        return transfer_s + compute_s
 
     def is_last_donor(self) -> bool:
-        """Whether another peer is fetching a state from this one that no peer that stays could give it."""
+        """Return whether another peer is fetching a state from this one that no peer that stays could give it."""
         return any(map(self._is_last_donor_of, self._fragments.ready()))
 
     def is_uploading(self) -> bool:
-        """Whether another peer's transfer from this one advances."""
+        """Return whether another peer's transfer from this one advances."""
         return self._latecomers.is_advancing()
 
     def _is_last_donor_of(self, fragment: FragmentAverager) -> bool:
@@ -354,7 +386,7 @@ class Averager(RunView):
     # -- which fragments --------------------------------------------------------------------------------------------
 
     def dropping(self) -> list[int]:
-        """Fragments that `remove` is about to take away."""
+        """Return the fragments that `remove` is about to take away."""
         return [fragment.index for fragment in self._fragments.ready() if fragment.lifecycle is Lifecycle.LEAVING]
 
     @property
@@ -371,11 +403,21 @@ class Averager(RunView):
         *,
         trusted: bool = False,
     ) -> bool:
-        """Add a fragment: download it first, then serve it and take part in its rounds. `parameters` are its working
-        weights, which are at `state` now. `trusted` means that `state` is the run's initial state or a committed
-        version, so it can be used if no peer has a newer one.
+        """Add a fragment: download it first, then serve it and take part in its rounds.
 
-        Returns whether it was downloaded. Raises StateError if no peer can provide it; the fragment is then not added.
+        Args:
+            index: The fragment's index in the run.
+            layout: The names and shapes of its tensors.
+            state: The state at which its working weights are now.
+            parameters: Its working weights.
+            trusted: Whether `state` is the run's initial state or a committed version, and so can be used if no
+                peer has a newer one.
+
+        Returns:
+            Whether the fragment was downloaded.
+
+        Raises:
+            StateError: No peer can provide the fragment, which is then not added.
         """
         assert index not in self._fragments, f"fragment {index} is held already"
         fragment = self._hold(index, layout, state, parameters, is_valid=trusted)
@@ -394,8 +436,17 @@ class Averager(RunView):
         return downloaded
 
     async def remove(self, index: int, *, deadline_s: float) -> int:
-        """Remove a fragment that has stopped training, once its drift is committed and another holder, if any, has that
-        commit. Returns the tokens that were still pending after `deadline_s`, which are discarded."""
+        """Remove a fragment that has stopped training.
+
+        It stays until its drift is committed, and another holder, if there is any, has that commit.
+
+        Args:
+            index: The fragment's index in the run.
+            deadline_s: How long to wait for that, in addition to the time of a slow round.
+
+        Returns:
+            The tokens that were still pending at the deadline, which are discarded.
+        """
         fragment = self._fragments[index]
         fragment.enter(Lifecycle.LEAVING)
         self._tell_all()  # another holder may be the one to open the round
@@ -471,7 +522,9 @@ class Averager(RunView):
 
     def _end_round(self, fragment: FragmentAverager, commit: Commit, base: GlobalState) -> None:
         """End the rounds of a version and prepare the next, once its commit has been applied to `base`."""
-        rounds, proposal, state = fragment.rounds, commit.proposal, fragment.ledger.state
+        rounds = fragment.rounds
+        proposal = commit.proposal
+        state = fragment.ledger.state
         fragment.pin_if_split(commit, base)
         fragment.tidy_snapshots()
 
@@ -517,7 +570,8 @@ class Averager(RunView):
             self._refresh_counts()
 
     def _refresh_counts(self) -> None:
-        self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
+        self._refreshed_at = asyncio.get_running_loop().time()
+        statuses = self.context.directory.alive()
         self.amendment_exchange.poll()
         for fragment in self._fragments.ready():
             fragment.tidy_snapshots()

@@ -1,4 +1,4 @@
-"""What rounds need from the rest of a peer: its run, identity and links, breaks of the training thread, the events."""
+"""The context has what the rounds of all fragments share: the run, this peer's identity and links, and its limits."""
 
 import asyncio
 import contextlib
@@ -44,9 +44,9 @@ from swarm.store.server import Server
 log = logging.getLogger(__name__)
 
 INLINE_VALUES = 100_000
-"""arithmetic on fewer values takes less time than a change of threads: under a millisecond"""
+"""Arithmetic on fewer values takes under a millisecond, which is less than a change of threads."""
 MAX_LOADED_BODIES = 12
-"""Parts that are read into memory at the same time to be sent, each for another peer"""
+"""This many parts are read into memory at the same time to be sent, each for another peer."""
 DISK_WARNING_S = 600.0
 FULL_DISK_ADVICE = "Free some disk space, or check the disk; its checkpoints are kept"
 DAMAGE_ADVICE = "Check the disk. The weights are restored from another peer, or else from an intact checkpoint"
@@ -89,6 +89,20 @@ def _daily_precautions() -> DailyAllowance:
 
 @dataclass
 class RoundContext:
+    """Gives rounds what they need from the rest of a peer. It is used on the network's event loop.
+
+    It owns its state: other code calls its methods, and assigns to none of its attributes.
+
+    Args:
+        run: The run's config, without the owner's changes.
+        keypair: This peer's identity, which signs its contributions.
+        endpoint: Sends requests to other peers, and receives theirs.
+        directory: Has the statuses of the other peers.
+        at_boundary: Runs a function while the training thread does not use the weights.
+        emit: Receives the events for the user.
+        retention: How much of the rounds this peer keeps in memory.
+    """
+
     run: RunConfig
     keypair: Keypair
     endpoint: Messenger
@@ -97,17 +111,17 @@ class RoundContext:
     emit: Callable[[Event], None]
     retention: Retention = FULL_RETENTION
     trusted: Collection[str] = ()
-    """ids of the peers in this one's join command; its own if it begins the run"""
+    """These are the ids of the peers in this one's join command, or its own if it begins the run."""
     nonces: random.Random = field(default_factory=random.SystemRandom)
     """This draws the bits that make a proposal unlike any other."""
     chance: random.Random = field(default_factory=random.SystemRandom)
-    """All random decisions of this peer. They include what it checks, so they must be unpredictable"""
+    """This makes all random decisions. They include what this peer checks, so they must be unpredictable."""
     spool: Spool = field(default_factory=MemorySpool)
     saved: SavedStates = field(default_factory=SavedStates)
     server: Server | None = None
-    """That of the endpoint, if the peer shares other objects than states"""
+    """This is the endpoint's server, if the peer shares other objects than states."""
     precautions: DailyAllowance = field(default_factory=_daily_precautions)
-    """Limits what is written only in case a missing peer returns"""
+    """This limits what is written only in case a missing peer returns."""
     windows: RequestWindows = field(init=False, default_factory=RequestWindows)
     states: StateStore = field(init=False)
     results: ResultStore = field(init=False)
@@ -117,21 +131,21 @@ class RoundContext:
     reputation: Reputation = field(init=False)
     work_report: WorkReport = field(init=False)
     flops: float = field(init=False, default=0.0)
-    """As in this peer's status"""
+    """This is the speed in this peer's status."""
     gate: Gate = field(init=False, default_factory=Gate)
-    discards: DiscardReport = field(init=False)
+    discards: DiscardReport = field(init=False, default_factory=DiscardReport)
     delays: LineDelays = field(init=False)
     upload_meter: UploadMeter = field(init=False, default_factory=UploadMeter)
     queue: RoundQueue = field(init=False, default_factory=RoundQueue)
     slow_uploads: SlowUploads = field(init=False, default_factory=SlowUploads)
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     rosters: dict[int, Roster | None] = field(init=False, default_factory=dict)
-    """the newest known roster of each fragment that this peer holds (averaging/seats/standby.py)"""
+    """This has the newest known roster of each fragment that this peer holds (averaging/seats/standby.py)."""
     tasks: TaskSet = field(default_factory=TaskSet)
     applying: asyncio.Semaphore = field(init=False)
-    """limits how many fragments apply a commit at the same time: each takes memory for a while"""
+    """This limits how many fragments apply a commit at the same time, since each takes memory for a while."""
     lone_token_s: float = field(init=False, default=0.0)
-    """An estimate of the time for one token. A trainer sets it if it waits for each round while it is alone"""
+    """This estimates the time for one token. It is 0 unless the trainer waits for each round while it is alone."""
     _bytes_before: tuple[int, int] = (0, 0)
 
     def __post_init__(self) -> None:
@@ -145,7 +159,6 @@ class RoundContext:
         self.names = PeerNames(lambda: self.directory.alive(), owner=me if is_owner(self.run, me) else None)
         self.reputation = Reputation(self.emit, names=self.names)
         self.work_report = WorkReport(me, self.names, self.emit)
-        self.discards = DiscardReport(self.emit)
         self.delays = LineDelays(self.endpoint, self.directory, self.tasks)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
         self._weight_user: WeightUser | None = None
@@ -221,13 +234,13 @@ class RoundContext:
         return self._texts is not None and self._texts.lacks_text(absent)
 
     def has_personal_texts(self) -> bool:
-        """Whether a member has brought a text. The shares of the texts then set the peers' speeds."""
+        """Return whether a member has brought a text. The shares of the texts then set the peers' speeds."""
         amendment = self.amendments.newest
         return amendment is not None and not all(text.is_shared for text in amendment.texts)
 
     def peers_read_one_text(self) -> bool:
-        """Whether all peers train on the same text. False if some peer has a text of its own, which changes the scope
-        of its loss."""
+        """Return whether all peers train on the same text. False if some peer has a text of its own, which changes the
+        scope of its loss."""
         statuses = self.directory.alive().values()
         scopes = {status.health.record.scope for status in statuses if status.health and not status.stands_by}
         return len(scopes) <= 1 and not self.has_personal_texts()
@@ -292,11 +305,14 @@ class RoundContext:
             raise DiskUnusable("this peer cannot use its disk", why=why) from None
 
     def bytes_since_last_round(self) -> tuple[int, int]:
-        """(sent, received) on all links since the last call, for any purpose. The sum over the events of a run is all
-        its traffic with other peers, except the DHT's."""
-        now = (self.endpoint.bytes_sent, self.endpoint.bytes_received)
-        before, self._bytes_before = self._bytes_before, now
-        return now[0] - before[0], now[1] - before[1]
+        """Return the bytes that were sent and received on all links since the last call, for any purpose.
+
+        Their sum over the events of a run is all its traffic with other peers, except the DHT's."""
+        sent_before, received_before = self._bytes_before
+        sent = self.endpoint.bytes_sent
+        received = self.endpoint.bytes_received
+        self._bytes_before = sent, received
+        return sent - sent_before, received - received_before
 
 
 async def _run_now[T](function: Callable[[], T]) -> T:

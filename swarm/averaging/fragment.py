@@ -25,20 +25,20 @@ from swarm.events import Warning
 from swarm.host.hardware.write_budget import ALL_WRITES
 
 SPLIT_S = 6 * 3600
-"""How long the state before a split is kept. After a longer one, a replay would save little"""
+"""How long the state before a split is kept. After a longer one, a replay would save little."""
 
 
 class Lifecycle(enum.Enum):
     """The stages of a fragment at one peer, from its download to its removal."""
 
     JOINING = "joining"
-    """its state is being downloaded: nothing of it is served or averaged yet"""
+    """its state is being downloaded: nothing of it is served or averaged yet."""
     READY = "ready"
-    """it is trained, served and averaged"""
+    """it is trained, served and averaged."""
     LEAVING = "leaving"
-    """as READY, but the peer is about to remove it, so its drift goes into a round soon"""
+    """as READY, but the peer is about to remove it, so its drift goes into a round soon."""
     GONE = "gone"
-    """this peer has removed it, or could not download it"""
+    """this peer has removed it, or could not download it."""
 
     @property
     def takes_part(self) -> bool:
@@ -52,7 +52,7 @@ TRANSITIONS = {
     Lifecycle.LEAVING: {Lifecycle.GONE},
     Lifecycle.GONE: set[Lifecycle](),
 }
-"""the stages that may follow each stage"""
+"""the stages that may follow each stage."""
 
 
 class FragmentAverager:
@@ -81,7 +81,8 @@ class FragmentAverager:
         else:
             keeps_error = averaging.bits < 32 and averaging.error_feedback > 0
             work = GradientAccumulator(layout, parameters, before_write, keeps_error=keeps_error)
-        self.index, self._amendments = index, context.amendments
+        self.index = index
+        self._amendments = context.amendments
         self.ledger = Ledger(state, work, context.retention, partial(outer_step.merge_base, context.run, layout))
         self.applier = CommitApplier(
             context,
@@ -147,8 +148,8 @@ class FragmentAverager:
             self.applier.context.emit(Warning(f"{text}. Free some disk space"))
 
     def is_cut_off(self, present: Set[str], last: Commit | None) -> bool:
-        """Whether most signers of the `last` commit have fallen silent without leaving, and may go on elsewhere. Of two
-        equal sides, that without the highest peer id is cut off."""
+        """Return whether most signers of the `last` commit have fallen silent without leaving, and may go on elsewhere.
+        Of two equal sides, that without the highest peer id is cut off."""
         if last is None or not self.applier.is_large or last.signers <= present:
             return False
         silent = self.applier.context.directory.silent()

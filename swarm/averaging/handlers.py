@@ -29,18 +29,18 @@ from swarm.network.wire.records import Contact
 from swarm.store.server import STATE, ObjectSource, Server
 
 CATCH_UP_S = 5.0
-"""time for an invited peer to catch up before the round proceeds without it"""
+"""time for an invited peer to catch up before the round proceeds without it."""
 COMING_S = MIN_REPLY_S / 2
-"""a peer that needs longer to answer a proposal, because of long microbatches or a catch-up, sends `coming` first"""
+"""a peer that needs longer to answer a proposal, because of long microbatches or a catch-up, sends `coming` first."""
 
 ROUNDS_PER_S, MOST_ROUNDS_PER_S = 10.0, 200.0
 """Rate limits on one peer's proposals: per fragment, and in total or in a `sync` run. They are twice what its scheduler
-and its CPU can reach"""
+and its CPU can reach."""
 PARTS_PER_ROUND, MOST_PARTS = 4, 512
 """Messages of one peer in a round, one for each part: the usual number, and a burst for several rounds of large
-fragments"""
+fragments."""
 RESULTS = CallRate(1000.0, burst=1000)
-"""a peer that is behind fetches the results of many small rounds at once"""
+"""a peer that is behind fetches the results of many small rounds at once."""
 
 
 class RequestHandlers(ObjectSource):
@@ -113,8 +113,10 @@ class RequestHandlers(ObjectSource):
         return fragment
 
     def _spares_for(self, header: dict[str, Any]) -> StoredStates | None:
-        """The spare copies if the request is for one of them, or None if it is for a fragment that this peer holds."""
-        index, spares = self._index(header), self._spares
+        """Return the spare copies if the request is for one of them, or None if it is for a fragment that this peer
+        holds."""
+        index = self._index(header)
+        spares = self._spares
         fragment = self._fragments.get(index)
         held = fragment is not None and fragment.lifecycle.takes_part
         return spares if spares is not None and not held and spares.has(index) else None
@@ -149,7 +151,9 @@ class RequestHandlers(ObjectSource):
             await self._context.notify(proposal.opener, "coming", header, b"", COMING_S)
 
     async def _take_part(self, fragment: FragmentAverager, invitation: RoundInvitation, link: Link) -> dict[str, Any]:
-        proposal, directory, opener = invitation.proposal, self._context.directory, link.peer_id
+        proposal = invitation.proposal
+        directory = self._context.directory
+        opener = link.peer_id
         if opener not in directory.alive():  # in a crowd no peer knows all others, and only holders may open rounds
             directory.add_gossip([Contact(peer_id=opener, maddrs=[])], source=opener)
             await directory.exchange_status(opener)
@@ -259,7 +263,8 @@ class RequestHandlers(ObjectSource):
         return {}, self._fragment(header).roster_watch.encoded_notice()
 
     async def _on_knows(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        version, digest = header.get("version"), header.get("digest")
+        version = header.get("version")
+        digest = header.get("digest")
         if not isinstance(version, int) or not isinstance(digest, str):
             raise BadMessage("a tip without version and digest")
         if header.get("keep") is True:

@@ -34,29 +34,30 @@ from swarm.errors import NetworkError, StateError
 from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.records import Status
 
-TICK_S, DORMANT_TICK_S = 0.2, 1.0
+TICK_S = 0.2
+DORMANT_TICK_S = 1.0
 OPENING_RETRY_S = 0.5
-"""delay before a failed proposal is retried"""
+"""A failed proposal is retried after this delay."""
 RECONNECT_S = 20.0
-"""how long a peer that wakes up alone waits for the other holders, since a round of its own would fork the history"""
+"""A peer that wakes up alone waits this long for the other holders, since a round of its own would fork the history."""
 DOWNLOAD_STRETCH = 1.5
-"""rounds are this much longer while a friend catches up, since each takes its donors' lines and must be replayed"""
+"""Rounds are this much longer while a friend catches up, since each takes its donors' lines and must be replayed."""
 LONE_SLOWDOWN = 10.0
 """A peer that keeps step estimates the time since a round from its tokens. The clock counts only if training is this
-many times slower, which still bounds the work that a crash can lose"""
+many times slower, which still bounds the work that a crash can lose."""
 TIMED_ROUNDS = 16
-"""rounds whose time is remembered"""
+"""The time of this many rounds is remembered."""
 
 log = logging.getLogger(__name__)
 
 
 class _DueRound(NamedTuple):
     holders: list[str]
-    """at this peer's version"""
+    """These are at this peer's version."""
     others: list[str]
-    """holders at another version, who are invited too"""
+    """These holders are at another version, and are invited too."""
     min_tokens: int = 0
-    """with fewer, the round is aborted"""
+    """With fewer tokens, the round is aborted."""
 
 
 @dataclass
@@ -67,14 +68,14 @@ class _Schedule:
     lead: LeadLimit
     last_commit_at: float
     due_since: float | None = None
-    """None: no round is due"""
+    """It is None while no round is due."""
     retry_at: float = 0.0
-    """when this peer may open the next round, after one that failed"""
+    """After a round that has failed, this peer may open the next one at this time."""
     recent_round_s: deque[float] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS))
-    """durations of the last rounds that this peer opened"""
+    """These are the durations of the last rounds that this peer has opened."""
     opened_at: float = -math.inf
     spares_line: bool = False
-    """whether the next round can wait, so that rounds use only their share of the uplinks"""
+    """Whether the next round can wait, so that rounds use only their share of the uplinks."""
 
 
 class RoundScheduler:
@@ -146,7 +147,8 @@ class RoundScheduler:
 
     def schedule_next_round(self, fragment: FragmentAverager, commit: Commit, now: float) -> None:
         schedule = self._schedule(fragment)
-        schedule.last_commit_at, schedule.due_since = now, None
+        schedule.last_commit_at = now
+        schedule.due_since = None
         schedule.progress.deduct_contributions(commit, fragment.ledger.state.digest, now=now)
         self._context.queue.requeue(fragment.index, began_at=now - fragment.rounds.last_round_s)
         proposal = commit.proposal
@@ -157,13 +159,15 @@ class RoundScheduler:
 
     def trained_tokens(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> int:
         """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
-        state, progress = fragment.ledger.state, self._schedule(fragment).progress
+        state = fragment.ledger.state
+        progress = self._schedule(fragment).progress
         pending = self._pending(fragment, progress.peers_at(state.digest, statuses), asyncio.get_running_loop().time())
         return state.tokens + int(method_of(fragment.applier.run).pace.pending_progress(pending))
 
     def first_openers(self) -> set[str]:
-        """The peers that are first in line to open the next round of each fragment."""
-        openers, statuses = set(), self._context.directory.alive()
+        """Return the peers that are first in line to open the next round of each fragment."""
+        openers = set()
+        statuses = self._context.directory.alive()
         for fragment in [fragment for fragment in self._fragments.values() if fragment.lifecycle.takes_part]:
             peers, _ = self.holders(fragment, statuses)
             openers.add(self._opening_order(fragment, self._leaders(peers, statuses))[0])
@@ -179,7 +183,8 @@ class RoundScheduler:
         Those at another version are invited as well. A peer that is behind catches up at that moment; where rounds are
         quicker than heartbeats, it would otherwise never do. A peer that is ahead stops a round that would fork the
         history. Peers whose work was wrong are not invited."""
-        index, reputation = fragment.index, self._context.reputation
+        index = fragment.index
+        reputation = self._context.reputation
         alive = [
             peer_id
             for peer_id, status in statuses.items()
@@ -197,7 +202,7 @@ class RoundScheduler:
         return level, [p for p in others if self._is_worth_inviting(fragment, statuses[p], level)]
 
     def _is_worth_inviting(self, fragment: FragmentAverager, status: Status, level: list[str]) -> bool:
-        """Whether to invite a holder that lacks this peer's state. `level` are those that have it."""
+        """Return whether to invite a holder that lacks this peer's state. `level` are those that have it."""
         state = fragment.ledger.state
         tip = status.held()[fragment.index]
         if (tip.version, tip.tokens) == (state.version, state.tokens):
@@ -245,7 +250,8 @@ class RoundScheduler:
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
         if not len(status.tips) == len(status.pending) == self._context.run.fragments:
             return
-        tip, progress = status.tips[fragment.index], self._schedule(fragment).progress
+        tip = status.tips[fragment.index]
+        progress = self._schedule(fragment).progress
         if tip is None:
             progress.forget(peer_id)
             spare = status.spare(fragment.index)
@@ -266,15 +272,15 @@ class RoundScheduler:
             self._follower.on_tip(fragment, peer_id, tip)
 
     def _leaders(self, holders: list[str], statuses: Mapping[str, Status]) -> list[str]:
-        """The peers, including this one, that all others can reach and that may therefore open rounds and reduce
+        """Return the peers, including this one, that all others can reach and that may therefore open rounds and reduce
         parts."""
         directory = self._context.directory
         reaches = {self._me: directory.reach} | {peer_id: statuses[peer_id].reach for peer_id in holders}
         return policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
 
     def _opening_order(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
-        """The order in which these peers may open the next round. Known contributors come first, so that many idle
-        strangers cannot delay a round. Among them, stragglers come last."""
+        """Return the order in which these peers may open the next round. Known contributors come first, so that many
+        idle strangers cannot delay a round. Among them, stragglers come last."""
         order = admission.opener_order(fragment.ledger.state, leaders)
         stragglers = fragment.rounds.member.stragglers.among(leaders)
         order.sort(key=lambda peer_id: peer_id in stragglers)
@@ -339,7 +345,7 @@ class RoundScheduler:
         return self._due_by_tokens(fragment, holders, others, now)
 
     def _head(self, statuses: Mapping[str, Status], now: float) -> int | None:
-        """The queued fragment that may open its round now, if any."""
+        """Return the queued fragment that may open its round now, if any."""
         opening = [fragment for fragment in self._fragments.values() if fragment.rounds.is_opening]
         if any(now - self._schedule(fragment).opened_at < TICK_S for fragment in opening):
             return None  # its transfer has not been counted yet
@@ -359,8 +365,8 @@ class RoundScheduler:
         return self._context.retention.max_rounds < len(self._fragments) and not self._lockstep
 
     def _awaits_invitation(self, fragment: FragmentAverager, leaders: list[str]) -> bool:
-        """Whether this peer has just arrived among others whose rounds take long. It does not know their queue, so its
-        proposals would be refused, and each costs a copy of the drift."""
+        """Return whether this peer has just arrived among others whose rounds take long. It does not know their queue,
+        so its proposals would be refused, and each costs a copy of the drift."""
         uplinks = fragment.rounds.member.uplinks
         if self._is_ending(fragment) or not uplinks.rates(leaders):
             return False
@@ -369,7 +375,7 @@ class RoundScheduler:
         return self._me in arrived and any(map(self._context.run.trusts, others))
 
     def _is_busy(self, fragment: FragmentAverager, now: float) -> bool:
-        """Whether this peer cannot open a round of the fragment now, even if one is due."""
+        """Return whether this peer cannot open a round of the fragment now, even if one is due."""
         if fragment.rounds.is_in_round() or self._follower.is_switching_history(fragment):
             return True
         spares_line = self._schedule(fragment).spares_line
@@ -381,12 +387,13 @@ class RoundScheduler:
         return not has_room or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss()
 
     def _waits_for_line(self, fragment: FragmentAverager) -> bool:
-        """Whether the next round waits for the bytes of other fragments, even if it cannot spare the line."""
+        """Return whether the next round waits for the bytes of other fragments, even if it cannot spare the line."""
         staggers_rounds = self._context.run.averaging.method.staggers_rounds
         return staggers_rounds and self._context.queue.is_line_limited and not self._is_ending(fragment)
 
     def _can_spare_line(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
-        """Whether the next round can wait for the line. A peer that leaves cannot, nor can a run with few rounds."""
+        """Return whether the next round can wait for the line. A peer that leaves cannot, nor can a run with few
+        rounds."""
         if not self._context.queue.is_line_limited or self._is_ending(fragment):
             return False
         if self._schedule(fragment).progress.any_leaving(statuses):
@@ -396,8 +403,8 @@ class RoundScheduler:
         return trained < min(total, fragment.ledger.state.tokens + total / FEWEST_RESTED_ROUNDS)
 
     def may_follow_rollback(self, fragment: FragmentAverager) -> bool:
-        """Whether this peer's state lacks the owner's newest rollback, and a holder in another history may have it.
-        Following that holder is better than a second rollback, after which discarded tokens would count."""
+        """Return whether this peer's state lacks the owner's newest rollback, and a holder in another history may have
+        it. Following that holder is better than a second rollback, after which discarded tokens would count."""
         applier = fragment.applier
         return fragment.ledger.state.control.is_rolled_back_by(self._context.amendments.newest) and any(
             (tip := status.tip(fragment.index)) is not None
@@ -426,9 +433,10 @@ class RoundScheduler:
         return self._standby.duty == "training"
 
     def _waits_for_earlier_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
-        """Whether an earlier fragment is about to draw its first roster. This one should seat the same peers, since a
-        peer trains all of its fragments or none."""
-        run, index = self._context.run, fragment.index
+        """Return whether an earlier fragment is about to draw its first roster. This one should seat the same peers,
+        since a peer trains all of its fragments or none."""
+        run = self._context.run
+        index = fragment.index
         if len(statuses) < run.averaging.seats or run.averaging.method.is_exact:
             return False
         if now - self._schedule(fragment).last_commit_at >= 2 * run.averaging.max_round_s:
@@ -443,10 +451,12 @@ class RoundScheduler:
     def _due_by_tokens(
         self, fragment: FragmentAverager, holders: list[str], others: list[str], now: float
     ) -> _DueRound | None:
-        """The round that the holders' tokens call for, if any. Only the step of a `sync` run needs its whole batch."""
+        """Return the round that the holders' tokens call for, if any. Only the step of a `sync` run needs its whole
+        batch."""
         if not self._lockstep:
             return _DueRound(holders, others) if self._is_local_round_due(fragment, holders, now) else None
-        state, pending = fragment.ledger.state, self._pending(fragment, holders, now)
+        state = fragment.ledger.state
+        pending = self._pending(fragment, holders, now)
         if sum(pending) <= 0:
             return None
         if (self._all_are_whole() and min(pending) > 0) or self._cannot_wait(fragment, holders, now):
@@ -460,7 +470,8 @@ class RoundScheduler:
         return _DueRound(holders, others, min_tokens=target)
 
     def _is_local_round_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> bool:
-        state, run = fragment.ledger.state, fragment.applier.run
+        state = fragment.ledger.state
+        run = fragment.applier.run
         amendment = self._context.amendments.next_for(state)
         if state.control.is_rolled_back_by(amendment):
             return True  # even without tokens, since diverged weights yield none
@@ -487,11 +498,11 @@ class RoundScheduler:
         return method_of(run).pace.is_round_due(pending, **place)
 
     def _pending(self, fragment: FragmentAverager, holders: list[str], now: float) -> list[float]:
-        """The uncommitted tokens of this peer, and by estimate of each other holder."""
+        """Return the uncommitted tokens of this peer, and by estimate of each other holder."""
         return [fragment.ledger.pending_tokens, *self._schedule(fragment).progress.pending(holders, now=now).values()]
 
     def _cannot_wait(self, fragment: FragmentAverager, holders: list[str], now: float) -> bool:
-        """Whether the round is overdue, or a peer with tokens is leaving."""
+        """Return whether the round is overdue, or a peer with tokens is leaving."""
         schedule = self._schedule(fragment)
         waited_s = now - schedule.last_commit_at
         if self._context.queue.is_line_limited:  # or a slow member's upload would postpone the next round too
@@ -505,7 +516,7 @@ class RoundScheduler:
         return is_overdue or i_leave or schedule.progress.any_leaving(holders)
 
     def _is_ending(self, fragment: FragmentAverager) -> bool:
-        """Whether this peer has stopped training the fragment."""
+        """Return whether this peer has stopped training the fragment."""
         return self._fragments.is_leaving or fragment.lifecycle is Lifecycle.LEAVING
 
     def _would_outrun_latecomer(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
@@ -527,8 +538,8 @@ class RoundScheduler:
         return is_fresh and fragment.is_cut_off({self._me}, applier.history.commit(state.version))
 
     def _all_are_whole(self) -> bool:
-        """Whether every peer holds all fragments. Only then does a peer's first status after a `sync` step count all of
-        its tokens."""
+        """Return whether every peer holds all fragments. Only then does a peer's first status after a `sync` step count
+        all of its tokens."""
         return len(self._fragments) == self._context.run.fragments and not any(
             None in status.tips for status in self._context.directory.alive().values()
         )
@@ -536,7 +547,8 @@ class RoundScheduler:
     def _select_members(self, fragment: FragmentAverager, holders: list[str]) -> list[str]:
         """All holders if the round has room. Otherwise the voters, further recent contributors, and some others. The
         opener takes one of the places for recent contributors."""
-        version, most = fragment.ledger.state.version + 1, policy.MAX_MEMBERS - 1
+        version = fragment.ledger.state.version + 1
+        most = policy.MAX_MEMBERS - 1
         voters: list[str] = []
         if (roster := fragment.ledger.state.control.roster) is not None:
             voters = [p for p in roster.peers if p in holders][:most]

@@ -32,29 +32,29 @@ from swarm.pipeline.routing import Router, StagePeer
 from swarm.pipeline.stage_directory import StageHolders
 
 WORKING_S = 0.5
-"""The interval between the progress notices that a peer sends to those waiting for it"""
+"""The interval between the progress notices that a peer sends to those waiting for it."""
 SILENT_S = 2.5
 """After this long without such a notice, another peer is asked. The death of a process is noticed at once, because its
-link closes; this limit is for machines that freeze"""
+link closes; this limit is for machines that freeze."""
 MAX_SILENT_S = 40.0
 """The limit doubles up to this for a peer that is still heard, since its notices may be queued on a busy line.
-A peer that no other can replace gets it at once, because sending again would only fill that line further"""
+A peer that no other can replace gets it at once, because sending again would only fill that line further."""
 SLOWEST_BYTES_PER_S = 64e3
-"""The first notice may take as long as sending the microbatch takes at this rate"""
+"""The first notice may take as long as sending the microbatch takes at this rate."""
 MICROBATCH_TIMEOUT_S = 600.0
 TIMEOUT_VALUES_PER_S = 16e3
-"""Timeouts grow by a second for this many values in a microbatch's hidden states, which cross several slow lines"""
+"""Timeouts grow by a second for this many values in a microbatch's hidden states, which cross several slow lines."""
 HOLDER_WAIT_S = 60.0
-"""How long a training microbatch waits for a peer that holds the next fragment"""
+"""How long a training microbatch waits for a peer that holds the next fragment."""
 INFERENCE_HOLDER_WAIT_S = 5.0
-"""The same for inference, which occupies one of few slots meanwhile; the client retries"""
+"""The same for inference, which occupies one of few slots meanwhile; the client retries."""
 DOWNSTREAM_RETRY_S = 0.2
 
 log = logging.getLogger(__name__)
 
 
 OnAnswer = Callable[[str, MicrobatchRequest, bytes, MicrobatchAnswer, bytes], None]
-"""(peer id, request, its body, answer, its body)"""
+"""(peer id, request, its body, answer, its body)."""
 
 
 class PeerTransport(Protocol):
@@ -82,11 +82,11 @@ class PeerTransport(Protocol):
         ...
 
     def round_trip_s(self, peer_id: str) -> float:
-        """The shortest round trip to that peer; infinite if it is unknown."""
+        """Return the shortest round trip to that peer; infinite if it is unknown."""
         ...
 
     def last_heard(self, peer_id: str) -> float:
-        """When anything last arrived from that peer, by the event loop's clock."""
+        """Return when anything last arrived from that peer, by the event loop's clock."""
         ...
 
 
@@ -105,16 +105,16 @@ class ModelShape:
     hidden: int
     vocabulary: int
     max_tokens: int
-    """Tokens in the largest microbatch that memory is planned for"""
+    """Tokens in the largest microbatch that memory is planned for."""
     sequence_length: int
-    """The tokens of each row that is trained on"""
+    """The tokens of each row that is trained on."""
     max_length: int
-    """The tokens that a row for inference may have"""
+    """The tokens that a row for inference may have."""
 
     @classmethod
     def of(cls, run: RunConfig, *, hidden: int, vocabulary: int, positions: int | None) -> ModelShape:
-        """The sizes of a run's microbatches. `positions`: how long a row the model can compute; None: as long as memory
-        allows."""
+        """Return the sizes of a run's microbatches. `positions`: how long a row the model can compute; None: as long as
+        memory allows."""
         length = run.train.sequence_length
         max_tokens = run.train.batch_sequences * run.train.sequence_length
         return cls(run.fragments, hidden, vocabulary, max_tokens, length, max(length, positions or max_tokens))
@@ -128,13 +128,13 @@ class _PendingCall:
     """A request that is not answered yet."""
 
     heard_at: float
-    """The time of the peer's last progress notice"""
+    """The time of the peer's last progress notice."""
     later_hops: list[Hop] = field(default_factory=list)
-    """The peers after it, as it reports them"""
+    """The peers after it, as it reports them."""
     has_arrived: bool = False
-    """Whether a notice has confirmed that the peer has the whole request"""
+    """Whether a notice has confirmed that the peer has the whole request."""
     has_answer_begun: bool = False
-    """From then on no notices come, and the body may wait for seconds behind others"""
+    """From then on no notices come, and the body may wait for seconds behind others."""
 
     def on_header(self, header: dict[str, Any]) -> None:
         self.has_answer_begun = True
@@ -163,7 +163,7 @@ class DownstreamClient:
         self._own_stage = own_stage
         self._pending: dict[tuple[str, tuple[str, int, int]], _PendingCall] = {}
         self._silent_s: dict[str, float] = {}
-        """The limits of the peers that need more than `SILENT_S`"""
+        """The limits of the peers that need more than `SILENT_S`."""
         self._background = BackgroundTasks()
         self._on_answer: list[OnAnswer] = []
 
@@ -246,7 +246,7 @@ class DownstreamClient:
             self._background.spawn(self._transport.notify(peer_id, "withdrawn", notice, deadline_s=WORKING_S))
 
     def is_transferring(self) -> bool:
-        """Whether a request or its answer is on the line."""
+        """Return whether a request or its answer is on the line."""
         return any(call.has_answer_begun or not call.has_arrived for call in self._pending.values())
 
     def queue_length(self, peer_id: str, body_bytes: int) -> float:

@@ -66,10 +66,10 @@ from swarm.pipeline.work_queue import VERDICT, TrainingThreadExecutor
 
 FORGET_MICROBATCH_S = 120.0
 LATE_VERDICT_S, LATE_VERDICT_POLL_S = 1.0, 0.005
-"""How long a microbatch waits for verdicts of the previous step that it has overtaken; less than `SILENT_S`"""
+"""How long a microbatch waits for verdicts of the previous step that it has overtaken; less than `SILENT_S`."""
 ORPHAN_S = 10.0
 """After this long without a sign of its origin a microbatch may be an orphan: live peers send heartbeats more often,
-and a verdict comes within seconds"""
+and a verdict comes within seconds."""
 
 
 @dataclass
@@ -78,18 +78,18 @@ class _HeldMicrobatch:
 
     request: MicrobatchRequest
     end: int
-    """The fragments [request.start, end) are computed here"""
+    """The fragments [request.start, end) are computed here."""
     downstream_path: list[Hop]
-    """The peers that do the rest, as far as they are known. Only `DownstreamClient` writes it"""
+    """The peers that do the rest, as far as they are known. Only `DownstreamClient` writes it."""
     askers: set[str]
-    """The peers that want the answer; once there are none, the microbatch is forgotten"""
+    """The peers that want the answer; once there are none, the microbatch is forgotten."""
     task: asyncio.Task[Answer]
     last_activity_at: float
-    """When it was begun or answered, or when the last call that waited for it ended"""
+    """When it was begun or answered, or when the last call that waited for it ended."""
     waiting: int = 0
-    """The number of calls that wait for it"""
+    """The number of calls that wait for it."""
     is_superseded: bool = False
-    """Whether its origin has begun a step that it may begin only after this one"""
+    """Whether its origin has begun a step that it may begin only after this one."""
 
     def is_answered(self) -> bool:
         return self.task.done() and not self.task.cancelled() and self.task.exception() is None
@@ -151,10 +151,10 @@ class MicrobatchHandler:
         self._back_bits = back_bits
         self.max_in_flight = max_in_flight
         self.overflow = 0
-        """Those of `max_in_flight` for which only the memory of their messages is planned, with the run's bits"""
+        """Those of `max_in_flight` for which only the memory of their messages is planned, with the run's bits."""
         self.piece_limits: records.PieceLimits | None = None
         self.own_route: list[str] = []
-        """`MicrobatchRequest.through` of this peer's own rows"""
+        """`MicrobatchRequest.through` of this peer's own rows."""
         self._entries: dict[tuple[str, int, int], _HeldMicrobatch] = {}
         self._done = FinishedMicrobatches()
         of_run = Encoding(bits, back_bits)
@@ -175,7 +175,7 @@ class MicrobatchHandler:
         )
 
     def holders(self) -> list[StagePeer]:
-        """The other live peers that this one works with, and their stages."""
+        """Return the other live peers that this one works with, and their stages."""
         return [holder for holder in self._peers.holders() if not self._peers.is_caught(holder.peer_id)]
 
     def common_piece_limits(self) -> records.PieceLimits | None:
@@ -218,7 +218,7 @@ class MicrobatchHandler:
             notices.cancel()
 
     def _has_step(self, origin: str, step: int) -> bool:
-        """Whether a microbatch of that step is still without a verdict here."""
+        """Return whether a microbatch of that step is still without a verdict here."""
         requests = (entry.request for entry in self._entries.values())
         return step > 0 and any((request.origin, request.step) == (origin, step) for request in requests)
 
@@ -310,8 +310,8 @@ class MicrobatchHandler:
         counted_tokens: int = 0,
         limits: BitLimits = EXACT_LIMITS,
     ) -> MicrobatchAnswer:
-        """The answer to a microbatch that this peer has drawn. Raises PeerRefused if no peer can continue with it; a
-        second call continues from there."""
+        """Return the answer to a microbatch that this peer has drawn. Raises PeerRefused if no peer can continue with
+        it; a second call continues from there."""
         request = self._own_request(
             number, batch, version=version, step=step, ahead=ahead, counted_tokens=counted_tokens, **limits._asdict()
         )
@@ -320,8 +320,8 @@ class MicrobatchHandler:
         return records.parse(MicrobatchAnswer, header)
 
     async def infer_own(self, number: int, batch: Batch, **fields: Any) -> MicrobatchAnswer:
-        """The loss of a batch of this peer, on which nothing is trained. `fields` are further ones of its request.
-        Raises NetworkError."""
+        """Return the loss of a batch of this peer, on which nothing is trained. `fields` are further ones of its
+        request. Raises NetworkError."""
         request = self._own_request(number, batch, train=False, **fields)
         header, _ = await self._begin(request, lambda: (batch, None), is_own=True).task
         return records.parse(MicrobatchAnswer, header)
@@ -396,8 +396,8 @@ class MicrobatchHandler:
         return self.first <= fragment < self.end
 
     def _choose_end(self, request: MicrobatchRequest) -> int:
-        """The fragment at which this peer hands over: where another peer is already working on the microbatch, or else
-        where it is expected to finish soonest."""
+        """Return the fragment at which this peer hands over: where another peer is already working on the microbatch,
+        or else where it is expected to finish soonest."""
         known = [hop.start for hop in request.known if request.start < hop.start <= self.end]
         if known:
             return min(known)

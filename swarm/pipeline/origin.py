@@ -39,13 +39,13 @@ from swarm.pipeline.probes.codec_check import CodecCheck
 VERDICT_S = 5.0
 VERDICT_TRIES = 6
 GIVE_UP_S = 2.0
-"""The timeout for notifying peers of an abandoned microbatch. Those that miss the message discard it later"""
+"""The timeout for notifying peers of an abandoned microbatch. Those that miss the message discard it later."""
 WARN_EVERY_S = 60.0
-"""The pause between two warnings of microbatches that were left out, because there may be many"""
+"""The pause between two warnings of microbatches that were left out, because there may be many."""
 KEPT_PATHS = 32
-"""A stage counts as shared unless this many pieces in a row have passed the same peers"""
+"""A stage counts as shared unless this many pieces in a row have passed the same peers."""
 AVERAGED_STEPS = 4
-"""Steps that overlap end at irregular intervals, so this many make one timing"""
+"""Steps that overlap end at irregular intervals, so this many make one timing."""
 
 log = logging.getLogger(__name__)
 
@@ -90,11 +90,11 @@ class Origin:
         self._numbers = numbers
         self._last_number = 0
         self._running: dict[asyncio.Task[float | None], int] = {}
-        """Each microbatch or piece under way, with its size in tokens"""
+        """Each microbatch or piece under way, with its size in tokens."""
         self._steps: deque[asyncio.Task[None]] = deque()
         self._telling: set[asyncio.Task[None]] = set()
         self._unjudged: set[int] = set()
-        """The numbers of the microbatches under way"""
+        """The numbers of the microbatches under way."""
         self._tuner = PieceTuner()
         self._step = 0
         self._stages = 1
@@ -179,8 +179,8 @@ class Origin:
             await asyncio.wait([*self._running, *self._telling])
 
     def _time_step(self, began: float, count: int | None, ahead: int) -> float:
-        """The seconds that a step has added to the run. The tuner gets them unless the step has shared the pipeline
-        with one that was cut differently."""
+        """Return the seconds that a step has added to the run. The tuner gets them unless the step has shared the
+        pipeline with one that was cut differently."""
         now = asyncio.get_running_loop().time()
         seconds = now - max(began, self._ended_at)
         has_overlapped = began < self._ended_at
@@ -217,7 +217,7 @@ class Origin:
         return padded(batch, min(full, length + -length % limits.multiple) if limits else full)
 
     async def _one(self, piece: Piece, *, version: int = 0, step: int = 0, ahead: int = 0) -> float | None:
-        """The loss of one microbatch, once it is done. It is tried until that succeeds. None: its values are not
+        """Return the loss of one microbatch, once it is done. It is tried until that succeeds. None: its values are not
         finite, and nothing of it counts."""
         limits = EXACT_LIMITS
         if self.codec_check:

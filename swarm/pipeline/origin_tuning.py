@@ -11,20 +11,20 @@ CROWDED, IDLE = 6.0, 2.0
 irregularly, so a processor that is never idle has some waiting. In a simulation of four stages whose transfers take as
 long as their computing, 8 microbatches under way reach 0.83 of the possible speed and 12 reach 0.98; where the times
 vary by 30 %, 12 reach 0.85 and 16 reach 0.93. The limits 8 and 3, or 10 and 4, gave no more speed on lines of 100
-Mbit/s"""
+Mbit/s."""
 AIM = (CROWDED + IDLE) / 2
-"""The number of microbatches that should wait after the number was reduced"""
+"""The number of microbatches that should wait after the number was reduced."""
 LESS, LEAST = 0.8, 0.5
-"""A reduction leaves at most and at least these shares of the number"""
+"""A reduction leaves at most and at least these shares of the number."""
 FIRST_IN_FLIGHT = 2
 MAX_PIECES = 16
 KEPT_TIMINGS = 5
 LONG_STEP_S = 10.0
-"""A new number is tried for two steps, or for one that takes this long"""
+"""A new number is tried for two steps, or for one that takes this long."""
 RETRY_STEPS = 20
-"""One in this many steps tries a neighboring number again, since peers and their speeds change"""
+"""One in this many steps tries a neighboring number again, since peers and their speeds change."""
 CHANGED_SPEED = 1.5
-"""A step that is this much faster than all kept ones outdates every timing, as when the downloads of the start end"""
+"""A step that is this much faster than all kept ones outdates every timing, as when the downloads of the start end."""
 
 
 class PieceTuner:
@@ -73,7 +73,7 @@ class InFlightLimit:
         self._is_doubling = True
         self._seen: list[float] = []
         self._first_number = 0
-        """The first microbatch that began after the last change; earlier ones do not show its effect"""
+        """The first microbatch that began after the last change; earlier ones do not show its effect."""
 
     def adapt(self, crowded: float, *, number: int, following: int) -> None:
         """Adapt the limit to what a finished microbatch has seen. `crowded`: microbatches that waited for the busiest

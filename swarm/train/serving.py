@@ -43,7 +43,7 @@ from swarm.train.updates import Updates
 
 FORGET_EVERY_S = 10.0
 NUMBERS_A_MS = 1000
-"""the first microbatch's number is the time in ms times this, so that a peer that starts again uses no number twice"""
+"""The first microbatch's number is the time in ms times this, so that a peer that starts again uses no number twice."""
 
 
 @dataclass

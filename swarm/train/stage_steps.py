@@ -25,10 +25,11 @@ from swarm.train.step.offloaded_stage import OffloadedStage
 from swarm.train.updates import Updates
 
 STANDBY_POLL_S = 0.25
-"""how often a peer without a seat checks whether it has one"""
-ROUND_POLL_S, PAUSE_POLL_S = 0.01, 0.05
+"""A peer without a seat checks this often whether it has one."""
+ROUND_POLL_S = 0.01
+PAUSE_POLL_S = 0.05
 SEVERAL_ORIGINS = 1.5
-"""From this parallelism of the first fragment on, a pipeline drains. Two origins that ran ahead lost four points"""
+"""From this parallelism of the first fragment on, a pipeline drains. Two origins that ran ahead lost four points."""
 
 
 class StageSteps:
@@ -45,8 +46,8 @@ class StageSteps:
         self._gate = averager.gate
         self._stepped_at = defaultdict[int, float](time.monotonic)
         self.weighted_tokens = 0.0
-        """tokens trained here, times the share of the run's fragments that this peer computed: over all peers of a
-        microbatch this adds up to its tokens"""
+        """These are the tokens trained here, times the share of the run's fragments that this peer has computed. Over
+        all peers of a microbatch, they add up to its tokens."""
 
     def step_due(self) -> None:
         """Take a step for each fragment whose microbatches have enough tokens."""
@@ -79,7 +80,7 @@ class StageSteps:
                 self._step(index)
 
     def is_ready(self, start: int, end: int, version: int) -> bool:
-        """Whether the fragments [start, end) may compute a microbatch that asks for `version`."""
+        """Return whether the fragments [start, end) may compute a microbatch that asks for `version`."""
         return True
 
     async def originate(self, origin: Origin) -> None:
@@ -124,8 +125,8 @@ class AdaptiveSteps(StageSteps):
     ) -> None:
         super().__init__(run, updates, compute, averager, size)
         self._surplus: dict[int, int] = {}
-        """By fragment, tokens beyond the quota in its last step. They count towards the next one, so that waiting for
-        the end of an origin's step does not make steps rarer"""
+        """This has each fragment's tokens beyond the quota in its last step. They count towards the next one, so that
+        waiting for the end of an origin's step does not make steps rarer."""
 
     def step_due(self) -> None:
         if not self._compute.gradients.is_mid_step:

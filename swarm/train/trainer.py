@@ -1,8 +1,10 @@
-"""The training thread of a peer, whether it holds the whole model or a stage.
+"""The trainer runs the training thread of a peer, whether that holds the whole model or a stage.
 
 It draws text and takes steps if it holds the whole model, computes the microbatches that reach it, and lets rounds
-write to the weights in between. It waits for a round only if several are overdue (I3), in a `sync` run, or if it
-is alone on a CPU. There a round takes the same cores as a step, so waiting costs little, and makes the run repeatable.
+write to the weights in between. Before each step, it asks the gate (averaging/gate.py).
+
+It waits for each round only in a `sync` run, or if it is alone on a CPU (I3). There a round takes the same cores as a
+step, so waiting costs little, and makes the run repeatable.
 """
 
 import asyncio
@@ -48,19 +50,21 @@ from swarm.train.step.grpo import GrpoStep
 from swarm.train.step.training_step import TrainingStep
 
 WAIT_S = 0.01
-"""how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
+"""An idle training thread waits this long for a microbatch, and so do rounds that want to write to the weights."""
 DRAIN_S = 15.0
-"""How long a leaving peer waits for other peers' microbatches that are still in flight here"""
+"""A leaving peer waits this long for other peers' microbatches that are still in flight here."""
 HURRIED_DRAIN_S = 3.0
-"""The same if it may soon be killed. It can save only afterwards, and a container is given 10 s by default"""
+"""It waits only this long if it may soon be killed. It can save only afterwards, and a container is given 10 s by
+default."""
 QUIET_S = 1.5
 """A leaving stage waits until no microbatch has arrived for this long. Other peers may leave at the same time, and
-still need this one for their microbatches in flight"""
+still need this one for their microbatches in flight."""
 SYNC_POLL_S = 0.05
 NICENESS = 10
 SWITCH_S = 0.001
-USUAL_THREAD_FLOPS, USUAL_STEP_OVERHEAD_S = 40e9, 0.02
-"""A lone peer estimates the time of a step from these, since a measurement would differ from run to run"""
+USUAL_THREAD_FLOPS = 40e9
+USUAL_STEP_OVERHEAD_S = 0.02
+"""A lone peer estimates the time of a step from these, since a measurement would differ from run to run."""
 
 
 class Trainer(TrainingMeter, LossListener):
@@ -127,7 +131,7 @@ class Trainer(TrainingMeter, LossListener):
         """This sends this peer's own text down the pipeline, while it holds the first stage."""
         self._sending: asyncio.Task[None] | None = None
         self._inference_numbers = itertools.count(int(time.time()))
-        """Far below those of the microbatches that train"""
+        """These numbers are far below those of the microbatches that train."""
         self._worked_at = 0.0
         self._left_at: float | None = None
         self._drain_s = DRAIN_S
@@ -219,7 +223,8 @@ class Trainer(TrainingMeter, LossListener):
             self._idle(poll_interval_s(self._gate))
 
     def _train_on(self, batch: Batch) -> None:
-        steps, stage = self.serving.steps, self.step.stage
+        steps = self.serving.steps
+        stage = self.step.stage
         if self._precision is not None:
             self._precision.before_pass(stage, range(stage.end), Microbatch(batch, self.step.loss, batch.tokens))
         began = time.monotonic()
@@ -345,8 +350,8 @@ class Trainer(TrainingMeter, LossListener):
             self._origin.in_flight_limit.largest = self.serving.chain.max_in_flight
 
     async def measure_loss(self, batch: Batch) -> float | None:
-        """The pipeline's loss on a batch that is not trained on; None if it is not finite. Raises NetworkError, also
-        while this peer does not serve the first fragment."""
+        """Return the pipeline's loss on a batch that is not trained on; None if it is not finite. Raises NetworkError,
+        also while this peer does not serve the first fragment."""
         if self._left_at is not None:
             raise PeerRefused("this peer is leaving")
         answer = await self.serving.chain.infer_own(next(self._inference_numbers), batch)
@@ -354,7 +359,7 @@ class Trainer(TrainingMeter, LossListener):
 
 
 def usual_token_s(planner: MemoryPlanner) -> float:
-    """The time in which a usual CPU trains one token, with this peer's threads."""
+    """Return the time in which a usual CPU trains one token, with this peer's threads."""
     passes = 2 if planner.work.adapters else 3
     compute_s = passes * planner.forward_flop / (torch.get_num_threads() * USUAL_THREAD_FLOPS)
     return compute_s + USUAL_STEP_OVERHEAD_S / planner.run.train.step_tokens

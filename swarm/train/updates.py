@@ -134,5 +134,6 @@ class Updates:
 
 
 def target_density(targets: int, *, tokens: int, length: int) -> float:
-    """The tokens with a loss, as a share of those in rows of plain text. Prefixes and padding make it less than 1."""
+    """Return the tokens with a loss, as a share of those in rows of plain text. Prefixes and padding make it less than
+    1."""
     return targets / (tokens // length * (length - 1))

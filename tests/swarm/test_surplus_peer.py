@@ -7,7 +7,6 @@ import pytest
 from swarm.averaging.seats import surplus, trainer_count
 from swarm.cli import invite
 from swarm.cli.run import main as swarm_run
-from swarm.peer.reports.report import standby_activity
 from swarm.peer.result.ending import EndingDriver
 from swarm.peer.result.ending_effects import PeerEffects
 from tests.join_support import join_config
@@ -72,7 +71,7 @@ def test_the_friend_continues_from_the_weights_of_an_owner_who_leaves(start):
 @pytest.mark.nightly
 def test_a_first_stage_says_why_it_stands_by_and_returns_for_a_last_stage(start):
     _, first = owner_and_surplus_friend(start, "0:2")
-    assert surplus.TOO_FEW_LAYERS in standby_activity(first.participant.averager).text
+    assert surplus.TOO_FEW_LAYERS in first.participant.averager.gate.explanation()
     trained = first.participant.trainer.tokens
     start("last", "2:3")
     wait_for_duty(first, "training")

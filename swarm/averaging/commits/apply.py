@@ -43,9 +43,9 @@ from swarm.host.blobs import Blob
 from swarm.network.wire.background_tasks import shield
 
 CLAIM_LIMIT = 16
-"""one contribution may claim at most this many times the run's tokens per round"""
+"""one contribution may claim at most this many times the run's tokens per round."""
 FEWEST_ADAPTIVE_ROUNDS = 8
-"""in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer"""
+"""in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer."""
 SLOW_VALUES_PER_S = 2e6
 
 log = logging.getLogger(__name__)
@@ -74,35 +74,38 @@ class CommitApplier:
         model_rank: ModelRank | None = None,
         on_applied: Callable[[Commit, GlobalState], None] = lambda commit, base: None,
     ) -> None:
-        self.fragment, self.layout, self.ledger = fragment, layout, ledger
+        self.fragment = fragment
+        self.layout = layout
+        self.ledger = ledger
         if history is None:
             history = CommitHistory()
             history.saw(ledger.state.version, ledger.state.digest)
         self.history = history
         self.start_is_valid = start_is_valid
-        """False if this machine's initial weights are not the run's, so that it must download the state first"""
+        """False if this machine's initial weights are not the run's, so that it must download the state first."""
         self.is_large = is_large
-        """Whether the fragment's bytes take long on any home line"""
+        """Whether the fragment's bytes take long on any home line."""
         self.is_damaged = False
-        """The state is not what its commits make. It is not served, and a download replaces it"""
+        """The state is not what its commits make. It is not served, and a download replaces it."""
         self._damage = DamageCheck()
         self._damage.record(ledger.state)
         self.attendance = Attendance()
         self.roster_before: Roster | None = None
-        """under which the commit was made that was applied last"""
+        """under which the commit was made that was applied last."""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
         self.known = KnownPeers(context, ledger, history, self.voters)
         result_log = ResultLog(context.spool, fragment, ledger.state.num_bytes, context.precautions)
         self.results = ResultFetcher(context, layout, result_log, self.attendance)
-        self.context, self._on_applied = context, on_applied
+        self.context = context
+        self._on_applied = on_applied
         self.last_apply_s = 0.0
-        """From the arrival of the newest commit until it was applied"""
+        """From the arrival of the newest commit until it was applied."""
         self._worse = ""
         """hash of a commit that has as many tokens as the newest one and leads to a higher digest: it is not tried
-        again"""
+        again."""
         self._refused: tuple[str, float] = "", 0.0
-        """hash of a commit whose results no peer had, and when that was"""
+        """hash of a commit whose results no peer had, and when that was."""
         self._amended = NO_CHANGES, context.run
         self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
         self._model_rank = model_rank
@@ -127,7 +130,8 @@ class CommitApplier:
         return run
 
     def is_final(self) -> bool:
-        """Whether this peer's state is the fragment's last one, as far as it can act on the owner's amendments."""
+        """Return whether this peer's state is the fragment's last one, as far as it can act on the owner's
+        amendments."""
         state = self.ledger.state
         return finality.is_final(self.context.run, state, self.context.amendments.next_for(state))
 
@@ -151,8 +155,8 @@ class CommitApplier:
             )
 
     def has_majority(self, commit: Commit, backers: Collection[str] = ()) -> bool:
-        """Whether enough recent contributors support a commit that leads on from this peer's version: its signers and
-        `backers`."""
+        """Return whether enough recent contributors support a commit that leads on from this peer's version: its
+        signers and `backers`."""
         return self.voters.accept(self.ledger.state, {*commit.signers, *backers})
 
     async def try_apply(
@@ -164,12 +168,23 @@ class CommitApplier:
         backers: Collection[str] = (),
         makes: str | None = None,
     ) -> bool:
-        """Apply a commit if it leads on from this peer's version and has a majority, or if it replaces the newest one
-        with a better one. `backers` are peers that have signed, or stand at, a later version of the same history;
-        `makes` is the digest that this history names for the commit's version.
+        """Apply a commit that follows this peer's version with a majority, or that is better than the newest one.
 
-        Returns whether it is part of this peer's history now. Raises BadMessage where it is malformed, NetworkError
-        where no peer gives its result bytes. Then nothing has changed, and a later status leads to the next attempt.
+        After an error nothing has changed, and a later status leads to the next attempt.
+
+        Args:
+            commit: The opener's signed commit.
+            began_at: When this peer opened the round, if it did.
+            source: The peer that has sent the commit, and so has its results.
+            backers: Peers that have signed a later version of the same history, or stand at one.
+            makes: The digest that this history names for the commit's version.
+
+        Returns:
+            Whether the commit is part of this peer's history now.
+
+        Raises:
+            BadMessage: The commit is malformed.
+            NetworkError: No peer gives the bytes of its results.
         """
         # shielded: a round may be cancelled, but not between changing the ledger and adding the commit to the history
         return await shield(self.context.spawn(self._apply(commit, began_at, source, backers, makes)))
@@ -177,7 +192,7 @@ class CommitApplier:
     async def _apply(
         self, commit: Commit, began_at: float | None, source: str, backers: Collection[str], makes: str | None
     ) -> bool:
-        """The last line of the diagram in round/protocol.py: check, fetch, take the outer step, and end the round."""
+        """Check a commit, fetch its results, take the outer step, and end the round, as in round/protocol.py."""
         clock = asyncio.get_running_loop().time
         asked_at = clock()
         if began_at is None:
@@ -222,24 +237,29 @@ class CommitApplier:
 
         # Report it.
         seconds = clock() - began_at
-        claimed, supported = commit.contributions, commit.supported_tokens
-        flagged, recent = state.control.agreement.flagged, {entry.peer_id for entry in state.contributor_history}
+        claimed = commit.contributions
+        supported = commit.supported_tokens
+        flagged = state.control.agreement.flagged
+        recent = {entry.peer_id for entry in state.contributor_history}
         self.context.work_report.report_contributors(self.fragment, flagged, claimed, supported, recent)
         speed = supported.get(self.context.keypair.peer_id, 0) / statistics.median(supported.values())
         self._emit_round(commit, seconds, counted=self._own_share.record(kept, speed=speed))
         return True
 
     async def recompute(self, base: GlobalState, commit: Commit, source: str) -> GlobalState:
-        """The state that a commit of another history makes, without moving to it. Raises NetworkError."""
+        """Return the state that a commit of another history makes, without moving to it. Raises NetworkError."""
         self._check_proposal(commit, base)
         encoded, earlier = await self._fetch(base, commit, source)
         async with self.context.applying:
             return await self._make_state(base, commit, encoded, earlier)
 
     def _choose_base(self, commit: Commit, backers: Collection[str]) -> GlobalState | None:
-        """The state to which the commit is applied: the newest, or the one before if it may replace the newest commit.
-        None if it is not applied. Raises BadMessage."""
-        base, previous, proposal, run = self.ledger.state, self.ledger.previous, commit.proposal, self.context.run
+        """Return the state to which the commit is applied: the newest, or the one before if it may replace the newest
+        commit. None if it is not applied. Raises BadMessage."""
+        base = self.ledger.state
+        previous = self.ledger.previous
+        proposal = commit.proposal
+        run = self.context.run
         if previous is not None and proposal.version == base.version and proposal.base == previous.digest:
             if commit.hash == self._worse or not self._may_replace(commit, previous):
                 return None
@@ -263,7 +283,7 @@ class CommitApplier:
         self.context.amendments.check_proposal(proposal, base)
 
     async def _fetch(self, base: GlobalState, commit: Commit, source: str) -> tuple[list[Blob], GlobalState | None]:
-        """The commit's results, and the state to which it rolls back, if any."""
+        """Return the commit's results, and the state to which it rolls back, if any."""
         try:
             earlier = await self.context.amendments.rollback_target(commit.proposal, base, source)
             return await self.results.gather(commit, source), earlier
@@ -309,9 +329,10 @@ class CommitApplier:
             self.mark_damaged(symptom)
 
     def _may_replace(self, other: Commit, base: GlobalState) -> bool:
-        """Whether the `other` commit that follows `base` may be better than this peer's newest one. As in
+        """Return whether the `other` commit that follows `base` may be better than this peer's newest one. As in
         fork_choice.py, votes undo neither a rollback nor the end of the run."""
-        state, run = self.ledger.state, self.run_at(base)
+        state = self.ledger.state
+        run = self.run_at(base)
         tokens = base.tokens + sum(outer_step.progress_of_commit(run, other.counted_tokens(run, base)).values())
         changes = other.proposal.amendment.changes if other.proposal.amendment else base.control.changes
         total = finality.total_tokens(self.context.run, self.context.amendments.newest_changes([state]))
@@ -330,7 +351,8 @@ class CommitApplier:
     ) -> KeptShares:
         """Move the ledger to the `state` that a commit has made. Returns the shares of this peer's contribution in
         it."""
-        me, run = self.context.keypair.peer_id, self.run_at(state)
+        me = self.context.keypair.peer_id
+        run = self.run_at(state)
         kept = commit.kept_of(me) if me in commit.contributions else ()
         taken = self._own_share.leaving_drift(kept) if kept else ()
         abandoned: KeptShares = ()
@@ -382,7 +404,8 @@ class CommitApplier:
         else:
             discarded = await self.context.compute(at_once, num_values=self.layout.numel)
             self.context.schedule_at_boundary(self.ledger.write_pending_updates)
-        self.context.discards.on_discarded(discarded, asyncio.get_running_loop().time())
+        if warning := self.context.discards.warning(discarded, asyncio.get_running_loop().time()):
+            self.context.emit(warning)
 
     async def adopt(
         self, state: GlobalState, reconciliation: Reconciliation | None = None, *, chosen_over: str | None = None
@@ -417,11 +440,13 @@ class CommitApplier:
         return self.ledger.discard_stale_work()
 
     def is_work_stale_in(self, state: GlobalState, found: Reconciliation) -> bool:
-        """Whether this peer discards what that downloaded state lacks of its work, instead of offering it again."""
+        """Return whether this peer discards what that downloaded state lacks of its work, instead of offering it
+        again."""
         return self._drift_age.is_stale_in(self.run_at(state), self.history, state, found)
 
     def prefers_history(self, other: Manifest, found: Reconciliation) -> bool:
-        """Whether this peer leaves its history for the one that leads to `other`. `found`: how they are related."""
+        """Return whether this peer leaves its history for the one that leads to `other`. `found`: how they are
+        related."""
         view = self.voters.view_of(self.history, self.ledger.state, other, found)
         if self.is_large and self._model_rank is not None:
             view = replace(view, is_model_outranked=self._model_rank.is_outranked(view))

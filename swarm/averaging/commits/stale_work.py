@@ -1,7 +1,7 @@
 """Tracks how old a peer's uncommitted work is, and discards it once it is stale (decisions/staleness.py)."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.messages import Commit
@@ -11,7 +11,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.config import RunConfig
-from swarm.events import Event, Warning
+from swarm.events import Warning
 
 SAME_INCIDENT_S = 120.0
 """fragments catch up one after the other, so discards that are less than this far apart have the same cause"""
@@ -77,20 +77,21 @@ def _progress(run: RunConfig, commits: Iterable[Commit]) -> int:
 class DiscardReport:
     """Tells the user once of each incident, for all fragments of a peer. Times are those of the event loop."""
 
-    def __init__(self, emit: Callable[[Event], None]) -> None:
-        self._emit = emit
+    def __init__(self) -> None:
         self._last_at = -math.inf
 
-    def on_discarded(self, tokens: int, now: float) -> None:
-        if tokens and now - self._last_at >= SAME_INCIDENT_S:
-            self._emit(
-                Warning(
-                    f"{tokens:,} tokens that this peer trained are discarded: the swarm has moved on without them, and"
-                    " adding them now would harm the model. This peer continues from the swarm's weights"
-                )
-            )
-        if tokens:
-            self._last_at = now
+    def warning(self, tokens: int, now: float) -> Warning | None:
+        """Record that these tokens were discarded. Return a warning unless the user knows of this incident."""
+        if not tokens:
+            return None
+        is_new_incident = now - self._last_at >= SAME_INCIDENT_S
+        self._last_at = now
+        if not is_new_incident:
+            return None
+        return Warning(
+            f"{tokens:,} tokens that this peer trained are discarded: the swarm has moved on without them, and"
+            " adding them now would harm the model. This peer continues from the swarm's weights"
+        )
 
     def on_reported(self, now: float) -> None:
         """Suppress the next warning, since another one has covered this incident."""

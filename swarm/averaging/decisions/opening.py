@@ -1,4 +1,4 @@
-"""Which round opens next, and whether this peer opens it now.
+"""Decides which round opens next, and whether this peer opens it now.
 
 The fragments of a peer share its uplink and its memory. Rounds that travel together all arrive late, and leave nothing
 to downloads or to the household. So rounds that are due wait in one `RoundQueue`. Members see the same rounds and
@@ -12,14 +12,15 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 LINE_SHARE = 0.5
-"""The share of the time for which rounds may use the busiest uplink"""
+"""Rounds may use the busiest uplink for this share of the time."""
 FEWEST_RESTED_ROUNDS = 200
-"""A run with fewer rounds needs every one that its uplinks can carry, so none waits beyond that share of the run"""
+"""A run with fewer rounds needs every one that its uplinks can carry, so none waits beyond that share of the run."""
 HEAD_S = 30.0
-"""A fragment whose rounds fail for this long goes to the end of the queue"""
+"""A fragment whose rounds fail for this long goes to the end of the queue."""
 MIN_PATIENCE_S = 3.0
 FOLLOW_ROLLBACK_S = 15.0
-"""How long a peer tries to follow a history that may have the owner's rollback before it opens that round itself"""
+"""For this long, a peer tries to follow a history that may have the owner's rollback. Then it opens that round
+itself."""
 
 
 class OpeningDecision(enum.Enum):
@@ -35,14 +36,14 @@ class OpeningDecision(enum.Enum):
 
 @dataclass(frozen=True)
 class OpeningView:
-    """What a peer sees of a round that is due, and for which the queue has room."""
+    """Describes a round that is due and for which the queue has room, as one peer sees it."""
 
     due_s: float
-    """How long the round has been due, with room in the queue"""
+    """The round has been due for this long, with room in the queue."""
     place: int | None
-    """This peer's place in the order of openers, or None if it is not among them"""
+    """This is the peer's place in the order of openers, or None if it is not among them."""
     is_queued: bool = False
-    """Whether other fragments wait for this round"""
+    """Whether other fragments wait for this round."""
     crowd_factor: float = 1.0
     usual_round_s: float = 1.0
     is_own_line_busy: bool = False
@@ -89,7 +90,7 @@ class RoundQueue:
         self._head: int | None = None
         self._head_since = 0.0
         self._overtaken: set[int] = set()
-        """The fragments that lost their place to a member who does not hold them, or who has another order"""
+        """These fragments have lost their place to a member who does not hold them, or who has another order."""
         self._versions: dict[int, int] = {}
         self._transfer_s = 0.0
         self._sending_until: dict[int, float] = {}
@@ -102,7 +103,14 @@ class RoundQueue:
         return self._transfer_s > 0
 
     def on_round(self, fragment: int, version: int, *, transfer_s: float, now: float) -> None:
-        """Record that this peer is in a round. Further calls for the same version delay nothing further."""
+        """Record that this peer is in a round. Further calls for the same version delay nothing further.
+
+        Args:
+            fragment: The index of the round's fragment.
+            version: The version that the round makes.
+            transfer_s: The time that its bytes take on the busiest uplink.
+            now: The present time.
+        """
         self._transfer_s = transfer_s
         if self._versions.get(fragment) == version:
             return
@@ -120,6 +128,7 @@ class RoundQueue:
 
     def requeue(self, fragment: int, *, began_at: float) -> None:
         # Members join simultaneous rounds in different orders, so these get one time, and then follow their index.
+        """Put a fragment at the end of the queue, after the commit of a round that began at this time."""
         close = (at for at in self._queued_at.values() if abs(at - began_at) < self._transfer_s / 2)
         self._queued_at[fragment] = next(close, began_at)
         self._overtaken.discard(fragment)
@@ -128,11 +137,15 @@ class RoundQueue:
             self._head = None
 
     def free_at(self, fragment: int, version: int, *, spares_line: bool) -> float:
-        """Return when the uplinks are free for the round to this version.
+        """Return the time at which the uplinks are free for a round.
 
-        With `spares_line`, rounds keep to `LINE_SHARE`. Otherwise a round only waits for the bytes of other rounds.
-        Estimates would let those pile up, so it waits until their commits, unless these take far longer, as with a slow
-        member."""
+        Args:
+            fragment: The index of the round's fragment.
+            version: The version that the round would make.
+            spares_line: Whether the round can wait, so that rounds keep to `LINE_SHARE`. Otherwise it only waits for
+                the bytes of other rounds. Estimates would let those pile up, so it waits until their commits, unless
+                these take far longer, as with a slow member.
+        """
         if self._versions.get(fragment) == version:  # a failed round is repeated at once
             return -math.inf
         if not spares_line:

@@ -1,4 +1,4 @@
-"""Long runs: Muon inside, and outer Nesterov momentum that follows the speed-up (scaling.py).
+"""Long runs use Muon inside, and outer Nesterov momentum that follows the speed-up (scaling.py).
 
 Together, the inner and the outer step move the weights `speed_up` times as far as one peer would. The inner learning
 rate rises by the fourth root of that factor, and the rest is the *gain* of the outer step: Nesterov momentum m applies
@@ -31,15 +31,16 @@ lazy from swarm.codec.compiled import arithmetic_for
 RATE_AT_WIDTH_1 = 0.034
 EMBEDDING_RATE = 1.5
 VECTOR_RATE = 0.25
-"""Norms that move quickly oscillate when results arrive late"""
+"""Norms that move quickly oscillate when results arrive late."""
 MUON_MOMENTUM = 0.9
-"""The usual 0.95 delays a gradient by more than a round, which adds to the delays of results and of outer momentum"""
+"""The usual 0.95 delays a gradient by more than a round, which adds to the delays of results and of outer momentum."""
 PRETRAINING_TOKENS_PER_PARAMETER = 20
-"""A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys"""
+"""A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys."""
 DECAY_PER_RUN = 2.2
-"""Learning rate times weight decay times steps, so that the weights decay equally in runs of any length"""
+"""This is the learning rate times the weight decay times the steps, so that weights decay equally in runs of any
+length."""
 PRETRAINED_DECAY_PER_RUN = 0.14
-"""Trained weights have to last, since the run may be too short to learn them again"""
+"""Trained weights have to last, since the run may be too short to learn them again."""
 PLATEAU = 0.4
 
 
@@ -51,35 +52,38 @@ class RoundDefaults(NamedTuple):
     most_steps: int
     usual_count: int
     highest_count: int
-    """More rounds would only cost traffic, so they grow beyond `most_steps`"""
+    """More rounds would only cost traffic, so they grow beyond `most_steps`."""
 
 
 class LongRun(Method):
+    """Is the method of runs that are long enough for outer momentum."""
+
     num_buffers = 1
     buffer_bytes = 1
     rounds = RoundDefaults(bits=2, fewest_steps=13, most_steps=30, usual_count=4000, highest_count=16_000)
     steps_per_squared_peer = 36
-    """The critical batch size grows with the square root of the run's steps"""
+    """The critical batch size grows with the square root of the run's steps."""
     round_share = 0.05
-    """The share is less than in a fine-tune, since momentum takes several rounds to apply an average"""
+    """The share is less than in a fine-tune, since momentum takes several rounds to apply an average."""
     lm_head_share = 0.25
-    """The share of the momentum's step that the LM head takes"""
+    """The LM head takes this share of the momentum's step."""
 
     @property
     def limits(self) -> Limits:
         return Limits(math.sqrt(self.run.train.steps / self.steps_per_squared_peer), self.round_share)
 
     def gain(self, speed_up: float) -> float:
-        """Raise the speed-up to the power 3/4. This uses square roots, because `pow` is not rounded alike
-        everywhere."""
+        """Return the speed-up to the power 3/4. It uses square roots, because `pow` is not rounded alike everywhere."""
         return math.sqrt(speed_up * math.sqrt(speed_up))
 
     def inner_scale(self, history: ContributorHistory) -> float:
+        """Return the factor on the inner learning rate, which is the part of the speed-up that the gain leaves."""
         speed_up = self.pace.last_speed_up(history)
         return speed_up / self.gain(speed_up)
 
     def momentum(self, state: GlobalState, trained: Collection[int]) -> float:
         # The inner rate was chosen for the previous speed-up, so a higher one may count only from the next round on.
+        """Return the outer momentum of a round in which the members have trained these numbers of tokens."""
         speed_up = min(self.pace.last_speed_up(state.contributor_history), self.pace.speed_up(trained))
         return 1 - 1 / self.gain(speed_up)
 
@@ -95,7 +99,8 @@ class LongRun(Method):
             The new weights, and the new momentum as the only buffer.
         """
         beta = 0.0 if result.restart else self.momentum(state, result.trained)
-        weights, momentum = (vector[:] for vector in state.vectors)
+        weights = state.weights[:]
+        momentum = state.buffers[0][:]
         average = result.average
         velocity = torch.empty_like(average)
         step = arithmetic_for(average).nesterov_step
@@ -108,7 +113,8 @@ class LongRun(Method):
         result = torch.empty_like(values)
         for span, share in self._velocity_shares(layout):
             factor = times * share
-            if math.frexp(abs(factor))[0] in (0.0, 0.5):  # the product is exact, so fusing it changes no bit (I1)
+            mantissa, _ = math.frexp(abs(factor))
+            if mantissa in (0.0, 0.5):  # the product is exact, so fusing it changes no bit (I1)
                 torch.add(values[span], velocity[span], alpha=factor, out=result[span])
             else:
                 torch.add(values[span], velocity[span] * factor, out=result[span])

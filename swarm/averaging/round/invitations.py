@@ -7,15 +7,14 @@ opener was first. The timeouts are in deadlines.py.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.messages import BUSY_REASON, RoundInvitation, RoundProposal, member_message
 from swarm.averaging.context import RoundContext
-from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
-from swarm.averaging.round.stragglers import Stragglers
+from swarm.averaging.round.deadlines import MIN_REPLY_S
+from swarm.averaging.round.member import Member
 from swarm.averaging.state import policy
 from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -51,11 +50,13 @@ class Replies:
 class Invitations:
     """Sends the proposals of one fragment's opener, and collects the answers."""
 
-    def __init__(
-        self, context: RoundContext, applier: CommitApplier, deadlines: RoundDeadlines, stragglers: Stragglers
-    ) -> None:
-        self._context, self._deadlines, self._stragglers = context, deadlines, stragglers
-        self._known, self._max_tokens = applier.known, applier.max_claimed_tokens
+    def __init__(self, context: RoundContext, applier: CommitApplier, member: Member) -> None:
+        self._context = context
+        self._member = member
+        self._deadlines = member.timing.deadlines
+        self._stragglers = member.stragglers
+        self._known = applier.known
+        self._max_tokens = applier.max_claimed_tokens
         self._coming: tuple[str, set[str]] = "", set()
         """(id of the newest proposal, members that have sent `coming`)"""
 
@@ -64,13 +65,10 @@ class Invitations:
         if proposal_id == self._coming[0]:
             self._coming[1].add(peer_id)
 
-    async def send(
-        self,
-        proposal: RoundProposal,
-        take_part: Callable[[RoundProposal], Awaitable[dict[str, Any]]],
-    ) -> Replies:
-        """Invite all members and return their answers. `take_part` is called for this peer itself. Dispensable
-        stragglers count as failed unless they answer before the last of the others."""
+    async def send(self, proposal: RoundProposal) -> Replies:
+        """Invite all members, including this peer, and return their answers.
+
+        Dispensable stragglers count as failed unless they answer before the last of the others."""
         clock, me = asyncio.get_running_loop().time, self._context.keypair.peer_id
         began, replies = clock(), Replies()
         self._coming = proposal.id, set()
@@ -82,7 +80,9 @@ class Invitations:
         least_s = MIN_REPLY_S * policy.crowd_factor(known)
         tasks = {
             asyncio.ensure_future(
-                take_part(proposal) if peer_id == me else self._ask(peer_id, invitation, proposal.push_s, least_s)
+                self._member.take_part(proposal)
+                if peer_id == me
+                else self._ask(peer_id, invitation, proposal.push_s, least_s)
             ): member
             for member, peer_id in enumerate(proposal.members)
         }

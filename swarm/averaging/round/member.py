@@ -46,11 +46,12 @@ from swarm.network.wire.background_tasks import shield
 from swarm.network.wire.records import Status
 
 PUSH_RETRY_S = 0.5
-"""delay before a contribution is sent again after its link closed"""
+"""delay before a contribution is sent again after its link closed."""
 OVER = "that proposal is over"
-KEPT_OVER, MAX_ID = 16, 64
+KEPT_OVER = 16
+MAX_ID = 64
 MAX_TAKEN = 256
-"""the newest proposals of one version are remembered. More are not refused, or one peer could stop all rounds"""
+"""the newest proposals of one version are remembered. More are not refused, or one peer could stop all rounds."""
 
 
 class Member:
@@ -70,15 +71,15 @@ class Member:
         self.inbox = ResultInbox(applier, self.timing)
         self.reducer = PartReducer(context, applier, self.inbox)
         self._joined: dict[str, tuple[int, asyncio.Task[dict[str, Any]]]] = {}
-        """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)"""
+        """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)."""
         self._was_broken = False
-        """Whether the last contribution was not finite"""
+        """Whether the last contribution was not finite."""
         self._patience = OpenerPatience()
         self._over: deque[tuple[str, str]] = deque(maxlen=KEPT_OVER)
-        """(id, opener) of aborted proposals, since an abort may arrive before its invitation"""
+        """(id, opener) of aborted proposals, since an abort may arrive before its invitation."""
 
     def refuse_reason(self, proposal: RoundProposal) -> str | None:
-        """Why this peer cannot take part, or None where it can. Raises BadMessage for an invalid amendment."""
+        """Return why this peer cannot take part, or None if it can. Raises BadMessage for an invalid amendment."""
         state = self._applier.ledger.state
         if proposal.version != state.version + 1 or proposal.base != state.digest:
             return f"this peer is at version {state.version}"
@@ -115,7 +116,8 @@ class Member:
 
     def _distrusts(self, proposal: RoundProposal) -> str | None:
         """Why this peer does not take part in another's proposal, whatever its rank."""
-        statuses, now = self._context.directory.alive(), asyncio.get_running_loop().time()
+        statuses = self._context.directory.alive()
+        now = asyncio.get_running_loop().time()
         status = statuses.get(proposal.opener)
         if status is None or status.tip(self._fragment) is None:
             return "only holders of the fragment open its rounds"
@@ -143,7 +145,7 @@ class Member:
         return None
 
     def _has_known_leaders(self, statuses: Mapping[str, Status]) -> bool:
-        """Whether a known contributor is available to open rounds."""
+        """Return whether a known contributor is available to open rounds."""
         directory = self._context.directory
         reaches = {self._me: directory.reach} | {
             p: status.reach
@@ -230,10 +232,11 @@ class Member:
         self._context.queue.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
 
     async def _contribute(self, current: JoinedRound) -> dict[str, Any]:
-        """A member's column of the diagram in protocol.py: copy the drift, encode and push it, and answer the opener.
+        """Copy the drift, encode and push it, and answer the opener, as in the diagram of protocol.py.
 
-        Raises PeerRefused if the proposal ends before all parts are encoded."""
-        proposal, ledger = current.proposal, self._applier.ledger
+        It raises PeerRefused if the proposal ends before all parts are encoded."""
+        proposal = current.proposal
+        ledger = self._applier.ledger
         await self.reducer.expect(proposal)
         if ledger.state.control.is_rolled_back_by(proposal.amendment):
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
@@ -249,7 +252,8 @@ class Member:
             await self._context.note_contribution(self._fragment, contribution)
 
             # Some parts are encoded while those before them are on their way.
-            run, keep = self._applier.run, self._context.states.lasting.keep
+            run = self._applier.run
+            keep = self._context.states.lasting.keep
             make_encoder = cache(partial(ContributionEncoder, run, self._layout, contribution, proposal.bits, keep))
             waves = policy.waves([part.reducer for part in proposal.parts])
             at_boundary = at_boundary and not isinstance(contribution.values, torch.Tensor)
@@ -272,7 +276,7 @@ class Member:
         return self._answer(proposal, tokens=contribution.tokens)
 
     def _answer(self, proposal: RoundProposal, *, tokens: int) -> dict[str, Any]:
-        """The answer to the opener, with this peer's signature for the commit."""
+        """Return the answer to the opener, with this peer's signature for the commit."""
         endorsed = admission.endorsement(self._context, self._applier.ledger.state, proposal)
         signature = self._context.keypair.sign(member_message(proposal.id, tokens, endorsed)).hex()
         return {"tokens": tokens, "signature": signature, "endorsed": endorsed}
@@ -299,7 +303,8 @@ class Member:
     def _offer_drift(self, current: JoinedRound) -> OfferedContribution:
         """Raises PeerRefused if the proposal has ended, or if this peer has moved to another version, whose drift does
         not belong to this round."""
-        proposal, ledger = current.proposal, self._applier.ledger
+        proposal = current.proposal
+        ledger = self._applier.ledger
 
         def check() -> None:
             if self._attendance.current is not current or ledger.state.digest != proposal.base:
@@ -344,7 +349,8 @@ class Member:
 
     async def resend(self, header: dict[str, Any], *, reducer: str) -> None:
         """Repeat a push that its reducer lacks, but only once. Raises NetworkError."""
-        current, part = self._attendance.current, header.get("part")
+        current = self._attendance.current
+        part = header.get("part")
         if current is None or current.proposal.id != header.get("id") or type(part) is not int:
             return
         if push := current.sent.pop((reducer, part), None):
@@ -353,7 +359,9 @@ class Member:
     def receive_result(self, header: dict[str, Any], data: bytes, *, sender: str) -> None:
         """Keep the result of a reducer until the commit that names it. Raises BadMessage where it does not fit the
         proposal."""
-        proposal, index, raw = self.reducer.proposal(header.get("id")), header.get("part"), header.get("contributors")
+        proposal = self.reducer.proposal(header.get("id"))
+        index = header.get("part")
+        raw = header.get("contributors")
         if proposal is None:
             return  # the round is over, or this peer came too late for it
         if type(index) is not int or not 0 <= index < len(proposal.parts) or not isinstance(raw, list):

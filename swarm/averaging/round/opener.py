@@ -38,30 +38,43 @@ class Opener:
     """Opens and commits rounds of one fragment. `member` takes this peer's own part in them."""
 
     def __init__(self, context: RoundContext, applier: CommitApplier, member: Member) -> None:
-        self._context, self._applier, self._member = context, applier, member
-        self._fragment, self._me = applier.fragment, context.keypair.peer_id
+        self._context = context
+        self._applier = applier
+        self._member = member
+        self._fragment = applier.fragment
+        self._me = context.keypair.peer_id
         self._layout: FragmentLayout = applier.layout
         self.at_other_version: list[str] = []
-        """invited peers that are at another version: this peer follows them before it opens again"""
+        """invited peers that are at another version: this peer follows them before it opens again."""
         self.missing: set[str] = set()
-        """the members that failed in this peer's newest proposal, until the next commit"""
-        self._at_least, self._crowded = 0, False
+        """the members that failed in this peer's newest proposal, until the next commit."""
+        self._at_least = 0
+        self._crowded = False
         self._known_slow: set[str] = set()
-        """members that were slow at a proposal since this peer's last commit, so that each can abort only one"""
+        """members that were slow at a proposal since this peer's last commit, so that each can abort only one."""
         self._announced = ""
-        """id of the newest proposal whose commit this peer has sent out"""
+        """id of the newest proposal whose commit this peer has sent out."""
         self.deadlines = member.timing.deadlines
-        self.invitations = Invitations(context, applier, self.deadlines, member.stragglers)
+        self.invitations = Invitations(context, applier, member)
         self.result_collector = ResultCollector(context, member.reducer, member.inbox, is_large=applier.is_large)
         self._attempting: tuple[str, asyncio.Task[tuple[Commit | None, set[str]]]] | None = None
 
     async def open(
         self, members: list[str], reducers: list[str], *, at_least: int = 0, crowded: bool = False
     ) -> Commit | None:
-        """Open the round to the next version with these other members. Returns the commit, or None if the round failed,
-        in which case every drift is unchanged. A round with fewer tokens than `at_least` is aborted. `crowded` means
-        that there are more holders than these."""
-        self._at_least, self._crowded = at_least, crowded
+        """Open the round to the next version, and repeat it without the reducers that fail.
+
+        Args:
+            members: The other peers to invite.
+            reducers: The members that may reduce parts, which can include this peer.
+            at_least: A round with fewer tokens is aborted.
+            crowded: Whether the fragment has more holders than these.
+
+        Returns:
+            The commit, or None if the round has failed. Every drift is then unchanged.
+        """
+        self._at_least = at_least
+        self._crowded = crowded
         self.at_other_version = []
         for _ in range(OPENING_ATTEMPTS):
             stragglers = self._member.stragglers.among([self._me, *members])
@@ -107,7 +120,8 @@ class Opener:
             self._attempting[1].cancel()
 
     def _make_proposal(self, members: list[str], reducers: list[str]) -> RoundProposal:
-        run, state = self._applier.run, self._applier.ledger.state
+        run = self._applier.run
+        state = self._applier.ledger.state
         everyone = [self._me, *members]
         uplinks = self._member.uplinks
         self._known_slow |= uplinks.slow(everyone)
@@ -136,14 +150,17 @@ class Opener:
         )
 
     async def _attempt(self, proposal: RoundProposal) -> tuple[Commit | None, set[str]]:
-        """Returns (commit, peers that failed). If both are empty, another opener was first or there is nothing to
-        average."""
+        """Invite the members, collect the results, and sign and send the commit.
+
+        It returns the commit and the peers that have failed. Without either, another opener was first, or there is
+        nothing to average."""
         clock = asyncio.get_running_loop().time
         began = clock()
         reducers = set(proposal.reducers)
-        replies = await self.invitations.send(proposal, self._member.take_part)
+        replies = await self.invitations.send(proposal)
         self.missing = set(replies.failed)
-        self.at_other_version, failed = replies.at_other_version, replies.failed
+        self.at_other_version = replies.at_other_version
+        failed = replies.failed
         if replies.busy:
             return None, set()
         is_rollback = self._applier.ledger.state.control.is_rolled_back_by(proposal.amendment)

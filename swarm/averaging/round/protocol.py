@@ -1,4 +1,4 @@
-"""The round protocol of one fragment: how its holders make version v + 1 out of version v.
+"""In a round, the holders of a fragment make its version v + 1 out of version v.
 
     opener                     members                          reducers of parts
     open ------------------->  copy the drift, encode

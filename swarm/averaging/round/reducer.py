@@ -46,9 +46,9 @@ from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
 
 PUSH_WAITS = 4
-"""the wait for missing contributions has this many steps, between which their senders are asked for them"""
+"""the wait for missing contributions has this many steps, between which their senders are asked for them."""
 PROPOSAL_KNOWN_S = 10.0
-"""how long a contribution waits for its proposal, since the reducer may have to catch up first"""
+"""how long a contribution waits for its proposal, since the reducer may have to catch up first."""
 KEPT_PROPOSALS = 8
 IN_OTHER_ROUND = "busy with another round"
 
@@ -59,7 +59,7 @@ class _Reduced:
 
     result: PartResult
     left: QuantizedVector | None
-    """the feedback that it leaves"""
+    """the feedback that it leaves."""
     worksheet: Worksheet
 
 
@@ -69,9 +69,9 @@ class _Gathered:
 
     proposal: RoundProposal
     received: dict[int, dict[int, SignedContribution]] = field(default_factory=dict)
-    """part -> member -> what it has sent"""
+    """part -> member -> what it has sent."""
     results: dict[tuple[int, ContributorTokens], _Reduced] = field(default_factory=dict)
-    """by the part and its contributors"""
+    """by the part and its contributors."""
     sending: list[asyncio.Task[None]] = field(default_factory=list)
     checking: asyncio.Lock = field(default_factory=asyncio.Lock)
     reducing: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -89,7 +89,7 @@ class PartReducer:
         self._gathered: dict[str, _Gathered] = {}
         self._changed = asyncio.Condition()
         self._feedback: dict[tuple[int, int], Feedback] = {}
-        """by the first and the end block of a part"""
+        """by the first and the end block of a part."""
         self.archive = WorkArchive(context)
         self.trust = Trust(context.run, fragment=applier.fragment, emit=context.emit, names=context.names)
 
@@ -120,7 +120,9 @@ class PartReducer:
     async def receive_contribution(self, header: dict[str, Any], data: Blob, *, sender: str) -> None:
         """Accept a member's contribution to a part that this peer reduces. Raises NetworkError if it is invalid; the
         sender gets no answer, but the opener sees that it is missing."""
-        proposal_id, tokens, signature = header.get("id"), header.get("tokens"), header.get("signature")
+        proposal_id = header.get("id")
+        tokens = header.get("tokens")
+        signature = header.get("signature")
         if (
             not isinstance(proposal_id, str)
             or type(tokens) is not int
@@ -166,7 +168,8 @@ class PartReducer:
             raise PeerRefused("this peer does not know that proposal, or the asker did not open it")
         if self._attendance.joined(gathered.proposal.id) is None:
             raise PeerRefused(IN_OTHER_ROUND)
-        proposal, raw = gathered.proposal, header.get("contributors")
+        proposal = gathered.proposal
+        raw = header.get("contributors")
         index, _ = self._my_part(proposal, header.get("part"))
         if not isinstance(raw, list) or not 0 < len(raw) <= len(proposal.members):
             raise BadMessage("a reduction without contributors")
@@ -199,12 +202,14 @@ class PartReducer:
             if self._attendance.joined(proposal.id) is None:
                 raise PeerRefused(IN_OTHER_ROUND)
             _, part = self._my_part(proposal, index)
-            span, num_values = (part.start, part.end), (part.end - part.start) * BLOCK_VALUES
+            span = (part.start, part.end)
+            num_values = (part.end - part.start) * BLOCK_VALUES
             before = self._feedback_for(proposal, part)
             heard = {proposal.members[member]: gathered.received[index][member] for member, _ in contributors}
             claimed = {proposal.members[member]: count for member, count in contributors}
             tokens = self.trust.believed(claimed, version=proposal.version)
-            state, run = self._applier.ledger.state, self._applier.run
+            state = self._applier.ledger.state
+            run = self._applier.run
             limit = result_size.size_limit(run, state, claimed.values(), proposal.members)
             recent = [entry.peer_id for entry in state.contributor_history]
             # the history does not know all peers of a crowded round
@@ -213,7 +218,8 @@ class PartReducer:
             def compute() -> tuple[Blob, QuantizedVector | None, RobustWeighting, list[str]]:
                 nonlocal before
                 sent = {peer_id: one.data for peer_id, one in heard.items()}
-                shape, keep = self._layout.part_shape(*span, proposal.bits), self._context.states.transient.keep
+                shape = self._layout.part_shape(*span, proposal.bits)
+                keep = self._context.states.transient.keep
                 codec = codec_of(run, proposal.bits)
                 values = in_parts.open_contributions(sent, shape, keep, codec)
                 feedback = None if before is None else vectors.dequantized(before.values)
@@ -275,8 +281,9 @@ class PartReducer:
         return replace(feedback, data=self._context.states.lasting.keep(feedback.data))
 
     def _feedback_for(self, proposal: RoundProposal, part: Part) -> Feedback | None:
-        """The quantization error of this part's last result, if it may be added to the next one."""
-        feedback, history = self._feedback.get((part.start, part.end)), self._applier.history
+        """Return the quantization error of this part's last result, if it may be added to the next one."""
+        feedback = self._feedback.get((part.start, part.end))
+        history = self._applier.history
         if feedback is None or not feedback.fits(part, proposal.reducer_of(part), proposal.version, history):
             return None
         return feedback

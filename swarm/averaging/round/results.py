@@ -13,9 +13,9 @@ from swarm.errors import BadMessage, NetworkError
 from swarm.network.wire import records
 
 REDUCTIONS = 3
-"""times that the reducers are asked for a result without the members that are missing"""
+"""times that the reducers are asked for a result without the members that are missing."""
 REDUCER_CHECK_S = 0.25
-"""interval between liveness checks of the reducers while waiting for results"""
+"""interval between liveness checks of the reducers while waiting for results."""
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +45,8 @@ class ResultCollector:
         return await self._without_the_missing(proposal, contributors)
 
     async def _made(self, proposal: RoundProposal, contributors: ContributorTokens) -> list[PartResult] | None:
-        """The results that the reducers send without being asked. Returns None if a reducer or a contributor is gone or
-        times out."""
+        """Return the results that the reducers send without being asked. Returns None if a reducer or a contributor is
+        gone or times out."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + proposal.push_s
         reducers = {proposal.reducer_of(part) for part in proposal.parts}
@@ -101,7 +101,7 @@ class ResultCollector:
     async def _reduce_at(
         self, proposal: RoundProposal, part: int, contributors: ContributorTokens
     ) -> PartResult | set[int]:
-        """The reducer's result, or the members whose contribution it lacks."""
+        """Return the reducer's result, or the members whose contribution it lacks."""
         reducer = proposal.reducer_of(proposal.parts[part])
         header = {
             "fragment": proposal.fragment,

@@ -31,9 +31,9 @@ from swarm.network.wire.records import DORMANT_DUTIES, Duty, Status
 
 STANDBY_LOOK_S = 1.0
 LINKING_S = 30.0
-"""time to link to a committee. Before it is over, a member that is not linked may well be alive"""
+"""time to link to a committee. Before it is over, a member that is not linked may well be alive."""
 HAND_IN_ROUNDS = 4
-"""A peer without a seat follows this many rounds to hand in its drift. What is left then waits for its next seat"""
+"""A peer without a seat follows this many rounds to hand in its drift. What is left then waits for its next seat."""
 
 DUTY_TEXTS = {
     "following": "it follows the rounds, checks them, and measures the model",
@@ -61,13 +61,14 @@ class Standby:
         self.duty: Duty = "training"
         self.surplus = SurplusWatch(context)
         self.notices: list[int] = []
-        """as in `Status`"""
+        """as in `Status`."""
         self.tokens = 0
-        """of the swarm, as far as others tell a peer that does not train; otherwise 0"""
-        self._looked_at, self._linking_since = -math.inf, math.inf
+        """of the swarm, as far as others tell a peer that does not train; otherwise 0."""
+        self._looked_at = -math.inf
+        self._linking_since = math.inf
         self._limits_links = False
         self._trained_until = -math.inf
-        """the newest version of its first fragment at which this peer trained"""
+        """the newest version of its first fragment at which this peer trained."""
 
     def add_watch(self, watch: RosterWatch) -> None:
         """Heed the roster of a fragment that this peer has begun to serve."""
@@ -159,7 +160,8 @@ class Standby:
         return min(duties, key=get_args(Duty).index)
 
     def _duty_for(self, view: RosterView, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
-        is_behind, present = _is_behind(views), awake(view.roster.committee, statuses)
+        is_behind = _is_behind(views)
+        present = awake(view.roster.committee, statuses)
         has_stalled = view.silences(now) > 0 and self._has_linked(now)
         is_deserted = has_stalled and not present
         if view.is_dissolved:

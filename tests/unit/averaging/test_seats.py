@@ -15,7 +15,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.seats.view import RosterNotice, view_of_notice
 from swarm.errors import BadMessage
 from swarm.network.wire import records
-from swarm.peer.reports.report import outdated_model_warning, standby_activity
+from swarm.peer.reports.report import outdated_model_warning
 
 slow = pytest.mark.slow
 
@@ -61,10 +61,10 @@ def test_surplus_peers_hand_in_their_work_stand_by_and_follow_the_run_by_notices
             assert state.credit[peer.id] == peer.trained_in[0] > 0
             assert peer.watch.view.version >= state.version - 1
             assert peer.averager.states()[0].tokens < peer.averager.swarm_tokens() <= state.tokens
-            assert "for a seat: 4 peers train" in standby_activity(peer.averager).text
+            assert "for a seat: 4 peers train" in peer.averager.gate.explanation()
             assert "had no seat" in outdated_model_warning(peer.averager).text
         for peer in with_duty(swarm, "training"):
-            assert standby_activity(peer.averager) is None and outdated_model_warning(peer.averager) is None
+            assert peer.averager.gate.may_serve() and outdated_model_warning(peer.averager) is None
         check_commits_and_notices(swarm, dormant[0])
 
     play_seats(scenario)

@@ -17,7 +17,6 @@ from swarm.averaging.state.slow_uploads import MAX_PASSES
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import parse
-from swarm.peer.reports.report import standby_activity
 
 IDS = [Keypair(f"{number:32}".encode()).peer_id for number in range(12)]
 OWNER, NEWCOMER = IDS[0], IDS[11]
@@ -161,7 +160,7 @@ def test_a_waiting_peer_gets_a_trial_in_all_fragments_and_keeps_its_seats_if_it_
         await swarm.advance(TRIAL_ROUNDS + 2)
         before = set(swarm.roster().committee)
         newcomer = next(peer for peer in swarm.honest() if peer.duty in ("waiting", "applying"))
-        assert "the 4 fastest peers train" in standby_activity(newcomer.averager).text
+        assert "the 4 fastest peers train" in newcomer.averager.gate.explanation()
         newcomer.averager.context.record_flops(5 / STEP_S)
         newcomer._every_s = STEP_S / 5 if is_honest else STEP_S / 1.1
         credit = swarm.state().credit[newcomer.id]

@@ -12,7 +12,7 @@ from simulators.large.swarm import LargeSwarm
 from swarm.averaging.seats import trainer_count
 from swarm.averaging.state.control import Changes, RunText, sign_amendment
 from swarm.peer.leave import surplus_needs_us
-from swarm.peer.reports.report import outdated_model_warning, standby_activity
+from swarm.peer.reports.report import outdated_model_warning
 
 PEERS = 5
 TOTAL_TOKENS = 60_000
@@ -66,7 +66,7 @@ def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
         tips = peer.averager.tips()
         assert swarm.peers[0].duty == "training"
         assert peer.averager.pending() == [0]
-        assert "would slow this short run" in standby_activity(peer.averager).text
+        assert "would slow this short run" in peer.averager.gate.explanation()
         assert surplus_needs_us([peer.status()])
         assert not surplus_needs_us([peer.status(), swarm.peers[0].status()])
         await wait_until(peer.averager.is_complete)

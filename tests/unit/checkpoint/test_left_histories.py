@@ -48,9 +48,7 @@ def make_peer(folder: Path, *states: GlobalState) -> tuple[Departures, list[Any]
             )
         )
     events: list[Any] = []
-    context: Any = SimpleNamespace(
-        run=SimpleNamespace(fragments=2), emit=events.append, discards=DiscardReport(events.append)
-    )
+    context: Any = SimpleNamespace(run=SimpleNamespace(fragments=2), emit=events.append, discards=DiscardReport())
     departures = Departures(context, lambda: appliers, partial(keep_left_history, RunStore(folder), 2))
     return departures, appliers, events
 
