@@ -54,7 +54,7 @@ class Placed:
 def ordered_checkpoints(store: RunStore) -> list[Placed]:
     """All checkpoints, with or without a number, and the newest one last."""
     found = _by_history(store)
-    result = _signed_digests(store, found[-1]) if found else set()
+    result = _signed_digests(store, found[-1]) if found and not _has_restarted_result(store, found) else set()
     return sorted(found, key=lambda one: result.issuperset(one.content))
 
 
@@ -101,8 +101,10 @@ def copy_newest(store: RunStore) -> None:
 
 def record_places(store: RunStore) -> None:
     """Store the inferred history and the time in the manifests that lack them. A copy that stands in for a deleted
-    checkpoint takes its place. Raises OSError and HomeError."""
+    checkpoint takes its place, and the result of a `RESTARTED` history goes. Raises OSError and HomeError."""
     found = _by_history(store)
+    if _has_restarted_result(store, found):
+        store.result.delete()
     if any(one.path == store.newest for one in found):
         replace_path(store.newest, next_numbered(store.checkpoints))
     unrecorded = [(one, one.reference) for one in found if one.reference and not one.is_recorded]
@@ -170,10 +172,20 @@ def _among(numbered: Sequence[Placed], named: Placed) -> Placed:
 def _signed_digests(store: RunStore, last: Placed) -> set[str]:
     """The final states of the signed result. None once the `last` checkpoint has a later change of the owner."""
     with contextlib.suppress(*UNREADABLE):
-        if store.result_signature():
-            result = json.loads(read_file(store.result.path))
-            if _amendment_in(last) <= result["amendment"]:
-                return {tip["digest"] for tip in result["final"]}
+        if store.result_signature() and _amendment_in(last) <= json.loads(read_file(store.result.path))["amendment"]:
+            return _final_digests(store)
+    return set()
+
+
+def _has_restarted_result(store: RunStore, found: Sequence[Placed]) -> bool:
+    """Whether the stored result is that of a release that has trained the run again from its start."""
+    final = _final_digests(store)
+    return {one.history for one in found if final.issuperset(one.content)} == {RESTARTED}
+
+
+def _final_digests(store: RunStore) -> set[str]:
+    with contextlib.suppress(*UNREADABLE):
+        return {tip["digest"] for tip in json.loads(read_file(store.result.path))["final"] if tip}
     return set()
 
 

@@ -135,6 +135,25 @@ def test_0_9_does_not_displace_an_upgraded_model(store, release, tokens):
     assert_stays_newest(store, 300)
 
 
+@pytest.mark.parametrize("signature", ["0" * 128, ""], ids=["signed", "proposed"])
+@pytest.mark.parametrize("tokens", [50, 900])
+def test_result_of_0_9_does_not_displace_an_upgraded_model_or_end_its_run(store, tokens, signature):
+    train(store, 100, 300)
+    train_with_0_9(store, 10, tokens)
+    sign_result(store, tokens, signature=signature)
+    assert_stays_newest(store, 300)
+    assert store.result_signature() is None
+
+
+def test_result_of_0_9_from_before_the_upgrade_stays(store):
+    train_with_0_9(store, 100, 300, 400)
+    sign_result(store, 300)
+    assert_stays_newest(store, 300)
+    train_with_0_9(store, 300)
+    assert_stays_newest(store, 300)
+    assert store.result_signature()
+
+
 def test_model_outlives_the_deletion_of_its_checkpoints_by_0_9(store):
     ours = train(store, 100, 300)
     train_with_0_9(store, 10, 20, 30)
