@@ -58,6 +58,7 @@ COLUMN_PARTS = (
 )  # fmt: skip
 """The parts of a row whose column a source can name"""
 HELD_OUT_BY = ("size", "document", "name")
+HIDDEN_TEXT = "hidden_text"
 MARKS = {
     "inner_splits": "splits in a column, on the hub, or joined to another word of a file's name",
     "prompt_parts": "parts of a prompt beside a list of rows, or in columns with rare names",
@@ -69,7 +70,7 @@ MARKS = {
     "segments": "the labels of the segments of a row",
     "lost_files": "that most of the data cannot be read, or that the text of a PDF is garbled",
     "shown_text": "how its program shows a cell or a Word document, and that a page with a stamp is a scan",
-    "hidden_text": "that a sheet, a row, a column or a text in Word is hidden",
+    HIDDEN_TEXT: "that a sheet, a row, a column or a text in Word is hidden",
     "rare_encodings": "that an encoding is too rare to be detected",
     "data_values": "that JSON in a prompt or an answer is data, although it resembles messages",
     "media": "that a chat is about a picture, a sound or a video outside its text",
@@ -207,9 +208,9 @@ class SourceWithColumns(SourceConfig):
     """A source whose tables are read for all their columns (`RowReader.samples`), which no run trains on."""
 
 
-def for_added_text(source: SourceConfig) -> SourceConfig:
-    """How a source reads files that are added to its shared text. Even a stored run shares nothing hidden of these."""
-    return replace(source, ignored_marks=[mark for mark in source.ignored_marks if mark != "hidden_text"])
+def without_hidden_text(source: SourceConfig) -> SourceConfig:
+    """How a stored source reads only what its files show, such as those that are added to its shared text."""
+    return replace(source, ignored_marks=[mark for mark in source.ignored_marks if mark != HIDDEN_TEXT])
 
 
 def source_to_read(source: DataConfig | SourceConfig, *, is_concatenated: bool) -> SourceConfig:

@@ -187,6 +187,7 @@ class RunStore:
     added_files = File("added-files.json", "Stamps of the files of `swarm run add-text`", IGNORE)
     public_data = File("public-data", "Empty. Marks that anyone may read the run's data sets on the hub", NOT_READ)
     deleted_rows = File("deleted-rows.json", "Digests of what the shared files lack, and of `--keep-text`", IGNORE)
+    text_cleaned = File("text-cleaned", "Empty. Marks that the shared text has lost what its files hide", NOT_READ)
     late_text = File("late-text", "Empty. Marks that the run had ended before this peer's text came", NOT_READ)
     invited = File("invited.json", "Names and expiry of the invitations for friends who bring a text", IGNORE)
 

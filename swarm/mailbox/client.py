@@ -27,6 +27,7 @@ class _Opened(Strict):
     notice_bytes: Annotated[int, Field(ge=0, le=MAX_NOTICE_BYTES)]
     refusal: Annotated[str, Field(max_length=500)] = ""
     generation: BoxGeneration = 0
+    awaits_owner: bool = False
     members: Annotated[list[PeerIdText], Field(max_length=MAX_LISTED_MEMBERS)] = []
 
 
@@ -50,6 +51,8 @@ class MailboxClient:
         """of the mailbox that was found last; empty if none was"""
         self.refusal = ""
         """why the mailbox has not admitted this peer at the last `open`"""
+        self.awaits_owner = False
+        """whether the box is from an earlier release, and admits new people only after `tell_uses`"""
 
     async def find(self) -> bool:
         """Whether a rendezvous peer has a mailbox. Of several, all members choose the one with the lowest id. Raises
@@ -65,8 +68,7 @@ class MailboxClient:
         return self._link is not None
 
     async def open(self, known_generation: int) -> OpenedBox:
-        """Show this peer's ticket, exchange removal notices, and say who has used an invitation. Call it after `find`,
-        and before other methods."""
+        """Show this peer's ticket, and exchange removal notices. Call it after `find`, and before other methods."""
         members = self._membership
         header, body = await self._call(
             "mailbox_open",
@@ -80,16 +82,16 @@ class MailboxClient:
         self.refusal = opened.refusal
         if opened.refusal:
             raise PeerRefused(opened.refusal)
-        if opened.generation:
-            await self._tell_uses()
-        else:  # an empty box keeps no record
+        self.awaits_owner = opened.awaits_owner
+        if not opened.generation:  # an empty box keeps no record
             self._told = None
         assert self._link is not None
         via = next(maddr for maddr in self._rendezvous.maddrs if peer_id_of(maddr) == self._link.peer_id)
         others = {peer_id: through(via, peer_id) for peer_id in opened.members if _is_peer_id(via, peer_id)}
         return OpenedBox(opened.generation, body[opened.notice_bytes :], others)
 
-    async def _tell_uses(self) -> None:
+    async def tell_uses(self) -> None:
+        """Say who has used an invitation. Call it for a box that is not empty."""
         link, used = self._link, self._membership.used_invitations()
         known = self._told[1] if self._told is not None and self._told[0] is link else None
         if used == known:

@@ -96,11 +96,12 @@ def _try_lock(home: Home, stack: contextlib.ExitStack) -> bool:
 
 
 def _invite_deputy(run: RunConfig, store: RunStore, owner: Keypair) -> Ticket:
-    """A short-lived ticket for the owner's deputy, which enters the run like an invited member."""
+    """A short-lived ticket for the owner's deputy, which enters the run like an invited member. It has no date, so
+    that a box that awaits the owner admits it."""
     now = time.time()
     secret = invitation_secret(run, store, owner)
     save_run_key(store, secret)  # unlike the owner, the deputy cannot derive the key of the mailbox
     invitee = Keypair(secret)
     ticket = Ticket(run_id=run.run_id, owner=owner.peer_id)
     invitation = ticket.grant(owner, "member", invitee.peer_id, date=now + GUEST_S, uses=1)
-    return invitation.grant(invitee, "peer", deputy_of(owner).peer_id, date=now)
+    return invitation.grant(invitee, "peer", deputy_of(owner).peer_id, date=0)

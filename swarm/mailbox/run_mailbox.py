@@ -10,10 +10,8 @@ import asyncio
 import contextlib
 import logging
 import math
-import re
 import time
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
 from pathlib import Path
 
 from swarm.averaging.state.control import Amendment
@@ -21,17 +19,16 @@ from swarm.checkpoint.amendment_file import load_amendment, save_if_newer
 from swarm.config import RunConfig, canonical_json
 from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
-from swarm.errors import SwarmError
+from swarm.errors import PeerRefused, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.home.run_store import RunStore
-from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.disk_use import folder_bytes
-from swarm.host.spool import DiskSpool
 from swarm.mailbox import base_files
 from swarm.mailbox.client import MailboxClient
 from swarm.mailbox.remote_store import RunCipher, SealedFile
 from swarm.mailbox.run_box import DepositedObjects, RunBox, too_large_for_mailbox
 from swarm.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunSnapshot
+from swarm.mailbox.text_files import TextChanges, chunks_to_collect, file_blob, text_changes
 from swarm.network.network import Network
 from swarm.peer.data.own_text import has_private_scores, shares_scores
 from swarm.peer.invitations.run_key import can_use_mailbox, load_run_key
@@ -47,7 +44,7 @@ from swarm.store.model_bundle import (
     pack,
     wants_model,
 )
-from swarm.store.model_offer import SNAPSHOT_FILE_NAME, StateProgress
+from swarm.store.model_offer import StateProgress
 from swarm.store.models import Wanted, newest_model, stored_progress
 from swarm.store.pull import pull_bundle
 from swarm.units import format_bytes, format_count, printable
@@ -209,6 +206,8 @@ class RunMailbox:
             self._changed_at = time.monotonic()
         if box.generation != generation and box.rejection:
             self._emit(Warning(f"the mailbox at {client.host} is ignored and will be overwritten: {box.rejection}"))
+        if box.generation and (not client.awaits_owner or await self._clean_text(box)):
+            await client.tell_uses()  # after the snapshot has shown who has written it
         if is_first:
             kept = f"has {format_count(box.snapshot.progress.tokens)} tokens" if box.snapshot else "is empty"
             self._emit(
@@ -266,17 +265,10 @@ class RunMailbox:
 
     async def _collect_text(self, run: RunConfig, files: Mapping[str, SealedFile], max_bytes: float) -> None:
         folder = text_folder(self._store, run)
-        missing = {name: file for name, file in files.items() if folder_bytes([folder / name]) < file.size}
-        await self._download({folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)})
-        store = await asyncio.to_thread(ChunkStore.open, folder, run.text_digest) if missing else None
-        if store is None:
-            return
-        first = [*store.wanted(), *(one for source in store.manifest.sources.values() for one in source.train[:1])]
-        needed, room, chosen = [chunk.digest + CHUNK_ENDING for chunk in first], max_bytes - store.disk_bytes, {}
-        for name in dict.fromkeys([*needed, *missing]):
-            if name in missing and name.endswith(CHUNK_ENDING) and (name in needed or missing[name].size <= room):
-                chosen[folder / name], room = missing[name], room - missing[name].size
-        await self._download(chosen)
+        other = {folder / name: one for name, one in files.items() if folder_bytes([folder / name]) != one.size}
+        await self._download({path: one for path, one in other.items() if path.suffix != CHUNK_ENDING})
+        if other and (store := await asyncio.to_thread(ChunkStore.open, folder, run.text_digest)) is not None:
+            await self._download(await asyncio.to_thread(chunks_to_collect, store, files, max_bytes))
 
     async def _collect_state(self, run: RunConfig, snapshot: RunSnapshot) -> None:
         if not await asyncio.to_thread(wants_model, self._store, run, snapshot.progress.rank):
@@ -334,7 +326,7 @@ class RunMailbox:
         assert self._client is not None
         await self._client.begin(base_files.needed_bytes(old, uploads), may_evict=False)
         self._emit(Check("mailbox", f"leaving the base model there for friends; parts to go: {len(uploads)}", 0.0))
-        files = await box.upload({name: _file_blob(path) for name, path in uploads[0].items()})
+        files = await box.upload({name: file_blob(path) for name, path in uploads[0].items()})
         for _ in range(COMMIT_TRIES):
             old = box.snapshot or old
             update = {"ticket": self._network.membership.ticket, "files": old.files | files}
@@ -370,8 +362,8 @@ class RunMailbox:
         files = dict(old.files) if old is not None else {}
         if own.states and _state_files(files) == self._damaged:
             progress = None  # once it is replaced, a friend who is further deposits a good copy
-        blobs, with_tokens = await asyncio.to_thread(self._new_text, run, files)
-        files = {name: file for name, file in files.items() if name not in with_tokens}
+        blobs, outdated, _ = await self._text_changes(run)
+        files = {name: file for name, file in files.items() if name not in outdated}
         is_ahead = own_progress is not None and own_progress.is_ahead_of(progress)
         # the last validation comes after the last checkpoint, which may have been deposited already
         is_own = is_last and old is not None and old.signer == self._network.peer_id
@@ -390,7 +382,7 @@ class RunMailbox:
         if _withholds_text(amendment):
             files = {name: file for name, file in files.items() if not _has_rows(name)}
             blobs = {name: blob for name, blob in blobs.items() if not _has_rows(name)}
-        if progress is None or not (blobs or with_tokens or amendment != known or self._has_withheld_text()):
+        if progress is None or not (blobs or outdated or amendment != known or self._has_withheld_text()):
             return None
         if len(files) + len(blobs) > MAX_SNAPSHOT_FILES:
             raise too_large_for_mailbox()
@@ -404,20 +396,28 @@ class RunMailbox:
             files=files | await self._box.upload(blobs),
         )
 
-    def _new_text(self, run: RunConfig, files: Mapping[str, SealedFile]) -> tuple[dict[str, Blob], set[str]]:
-        """The files of the text to upload, and the names of those in the box that have an access token."""
-        folder = text_folder(self._store, run)
-        found = {f"text/{path.name}": path for path in folder.glob("*")}
-        names = [name for name in found if name not in files and re.fullmatch(SNAPSHOT_FILE_NAME, name)]
-        blobs, with_tokens = {name: _file_blob(found[name]) for name in names}, set()
-        cleaner = self._cleaner = self._cleaner or ChunkCleaner(run, self._network.keypair)
-        for file_name, cleaned in cleaner.replacements(folder):
-            name = f"text/{file_name}"
-            if name in files and files[name].size == found[name].stat().st_size:
-                with_tokens.add(name)
-            if (blobs.pop(name, None) is not None or name in with_tokens) and cleaned is not None:
-                blobs[name] = cleaned
-        return blobs, with_tokens
+    async def _text_changes(self, run: RunConfig) -> TextChanges:
+        self._cleaner = self._cleaner or ChunkCleaner(run, self._network.keypair)
+        return await asyncio.to_thread(text_changes, text_folder(self._store, run), self._cleaner, self.snapshot)
+
+    async def _clean_text(self, box: RunBox) -> bool:
+        """Replace the chunks with access tokens in a box of an earlier release. Returns whether newcomers may read it
+        now. Until the next look, a failure only keeps them out."""
+        old = self.snapshot
+        if old is None or not old.group("text"):
+            return True
+        text = await self._text_changes(old.run(self._store.run_id))
+        if text.outdated:
+            try:
+                cleaned = await box.upload({name: blob for name, blob in text.uploads.items() if name in text.outdated})
+                files = {name: file for name, file in old.files.items() if name not in text.outdated} | cleaned
+                update = {"ticket": self._network.membership.ticket, "files": files}
+                if not await box.commit(old.model_copy(update=update)):
+                    return False
+            except PeerRefused:
+                return False
+            await box.refresh()
+        return text.has_all or self._network.peer_id == self._network.membership.owner
 
     @contextlib.contextmanager
     def _reporting(self, what: str, risk: str = "training apart can lose work") -> Iterator[None]:
@@ -434,11 +434,6 @@ class RunMailbox:
         if problem != self.problem:
             self.problem = problem
             self._emit(Warning(problem or "the mailbox works again", MAILBOX_TOPIC, is_over=not problem))
-
-
-def _file_blob(path: Path) -> Blob:
-    """It is opened for each read, since a text has thousands of files."""
-    return LazyBytes(path.stat().st_size, partial(DiskSpool(path.parent).read, path.name))
 
 
 def _has_rows(name: str) -> bool:

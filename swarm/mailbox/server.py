@@ -1,6 +1,7 @@
 """Answers the members of private runs from a rendezvous peer's mailbox (store.py).
 
-    mailbox_open     {ticket, generation} + notice     ->  {generation, members, notice_bytes} + notice + index
+    mailbox_open     {ticket, generation} + notice     ->  {generation, members, awaits_owner, notice_bytes} + notice
+                                                           + index
     mailbox_uses     JSON: the invitation of each peer that the caller has admitted
     mailbox_read     {piece}                           ->  the piece
     mailbox_claim    the ids of pieces                 ->  a byte for each: whether it is there
@@ -117,11 +118,13 @@ class MailboxServer:
             if refusal:
                 return {"refusal": refusal, "notice_bytes": len(notice)}, notice
             self._opened[link.peer_id] = ticket
+            awaits_owner = await self._change_uses(name, lambda uses: uses.awaits_owner)
         await self._on_disk(store.mark_used, name)
         head = await self._on_disk(store.head, name)
         self._check_backlog(link)
         others = self._others_in(name, link)
         answer = {"generation": head.generation, "members": others[:MAX_LISTED_MEMBERS], "notice_bytes": len(notice)}
+        answer["awaits_owner"] = awaits_owner
         return answer, notice + (b"" if head.generation == asked.generation else head.index)
 
     async def _on_uses(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
@@ -134,9 +137,9 @@ class MailboxServer:
     async def _change_uses[T](self, name: str, change: Callable[[InvitationUses], T]) -> T:
         """Store the change before it takes effect, and shut out those who have lost their place by it."""
         stored = await self._on_disk(self._store.uses, name)
-        uses = InvitationUses.load(stored)
+        uses = InvitationUses.load(stored, await self._on_disk(self._store.last_use, name))
         result = change(uses)
-        if (record := uses.model_dump_json().encode()) != stored and uses != InvitationUses():
+        if (record := uses.model_dump_json().encode()) != stored:
             await self._on_disk(self._store.save_uses, name, record)
             for peer_id, ticket in list(self._opened.items()):
                 if _box_name(ticket) == name and uses.admit(ticket, time.time()):
@@ -157,7 +160,10 @@ class MailboxServer:
 
     async def _on_begin(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = parse(_Begin, header)
-        await self._on_disk(self._store.begin, self._box_of(link), link.peer_id, asked.size, asked.may_evict)
+        name, ticket = self._box_of(link), self._opened[link.peer_id]
+        await self._on_disk(self._store.begin, name, link.peer_id, asked.size, asked.may_evict)
+        async with self._admission:  # a new box has its record before its content
+            await self._change_uses(name, lambda uses: uses.admit(ticket, time.time()))
         return {}, b""
 
     async def _on_write(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:

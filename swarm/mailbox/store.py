@@ -95,6 +95,10 @@ class MailboxStore:
         if name in self._boxes:
             os.utime(self._folder / name, (self._clock(),) * 2)
 
+    def last_use(self, name: str) -> float:
+        """When a member has last opened the box; 0 if it is empty."""
+        return self._used_at(name) if (self._folder / name / "head").exists() else 0.0
+
     def notice(self, name: str) -> bytes:
         return self._read_record(name, "notice")
 

@@ -25,7 +25,7 @@ from swarm.checkpoint.amendment_file import (
     save_amendment,
 )
 from swarm.config import RunConfig, SourceConfig
-from swarm.config.data import for_added_text
+from swarm.config.data import HIDDEN_TEXT, without_hidden_text
 from swarm.data.base.sample import Sample
 from swarm.data.files.local_files import LocalFiles, NoFileMatches
 from swarm.data.files.text_cache import stamp_of
@@ -64,7 +64,11 @@ class _Files(NamedTuple):
     """Of those that exist"""
     is_some_gone: bool
     is_untouched: bool
-    shards: Callable[[], list[Shard]]
+    sources: list[SourceConfig]
+    local: LocalFiles
+
+    def shards(self, reading: Callable[[SourceConfig], SourceConfig] = lambda source: source) -> list[Shard]:
+        return _shards(map(reading, self.sources), self.local)
 
 
 _VERDICTS = TypeAdapter(dict[str, _Verdict])
@@ -110,6 +114,11 @@ class DeletedRows:
             self._store.deleted_rows.write_soon(_VERDICTS.dump_json(verdicts))
         return is_withheld
 
+    def stored_shards(self) -> list[Shard] | None:
+        """The files of the text, as the run has read them. None if its first files are not here."""
+        first = self._first_files()
+        return [*first.shards(), *self._added_files().shards()] if first.stamps else None
+
     def _compare(self, verdicts: dict[str, _Verdict]) -> dict[str, _Verdict]:
         found = {}
         for name, files in ("first", self._first_files()), ("added", self._added_files()):
@@ -134,14 +143,16 @@ class DeletedRows:
         elif (amendment := load_amendment(self._store)) and amendment.changes.added_text:
             store.load_additions(amendment.changes.added_text.digest)
             parts = [part.text.train for part in store.additions.parts]
-        present = PresentText(files.shards())
+        is_stored = any(HIDDEN_TEXT in source.ignored_marks for source in files.sources)
+        # the text of a stored run has rows with and without their hidden columns
+        present = PresentText([*files.shards(), *(files.shards(without_hidden_text) if is_stored else ())])
         found = [present.missing(_samples(store, chunks)) for chunks in parts]
         return {text for one in found if not files.is_some_gone or one.share < MOVED_SHARE for text in one.passages}
 
     def _first_files(self) -> _Files:
         files = self._files
         if files is None:
-            return _Files(set(), is_some_gone=True, is_untouched=True, shards=list)
+            return _Files(set(), is_some_gone=True, is_untouched=True, sources=[], local=LocalFiles())
         paths, sources, is_some_gone = set[Path](), [], False
         for source in file_sources(self._run).values():
             found = {one: _find(files, one, source) for one in [*source.files, *source.eval_files]}
@@ -153,17 +164,16 @@ class DeletedRows:
         # Only the training files have noted stamps.
         is_complete = is_some_gone or stamps.issuperset((noted_stamps(self._store) or {"": ""}).values())
         is_untouched = is_complete and _are_older(paths, text_folder(self._store, self._run) / MANIFEST_FILE)
-        return _Files(stamps, is_some_gone, is_untouched, lambda: _shards(sources, files))
+        return _Files(stamps, is_some_gone, is_untouched, sources, files)
 
     def _added_files(self) -> _Files:
         noted = added_stamps(self._store)
         paths = {Path(stamp.rsplit(" ", 2)[0]) for stamp in noted}
         present = [path for path in paths if path.is_file()]
-        readings = list(file_sources(self._run).values())  # a stored run has added files in both ways
-        readings += [one for one in map(for_added_text, readings) if one not in readings]
+        readings = file_sources(self._run).values()
         sources = [dataclasses.replace(one, files=[str(path)], eval_files=[]) for one in readings for path in present]
         stamps, is_some_gone = _stamps(present), len(present) < len(paths)
-        return _Files(stamps, is_some_gone, stamps == noted, lambda: _shards(sources, LocalFiles()))
+        return _Files(stamps, is_some_gone, stamps == noted, sources, LocalFiles())
 
     def _amend(self, is_withheld: bool) -> None:
         access = self._run.access

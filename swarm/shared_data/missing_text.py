@@ -4,9 +4,7 @@ Rows with a prompt are compared whole. Documents are compared by their lines and
 them in pieces, and because text may have been inserted anywhere.
 """
 
-import bisect
 import contextlib
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
@@ -15,16 +13,12 @@ import numpy as np
 
 from swarm.data.base.sample import Sample
 from swarm.data.sources.file_sections import Shard
+from swarm.data.sources.passages import LONG_SENTENCE_CHARS, SHORTEST_CUT_CHARS, begins_one, passages_of
 from swarm.errors import ConfigError
 
 MAX_LISTED = 1_000_000
 """The comparison ends once this many passages are missing"""
 SORTED_AT_ONCE = 500_000
-SHORTEST_CUT_CHARS = 200
-"""Shorter documents are shared whole"""
-LONG_SENTENCE_CHARS = 1_000
-"""A piece can lie inside a sentence that is longer than this"""
-_BOUNDARY = re.compile(r"[\r\n]+|(?<=[.!?])\s+|(?<=\u3002)")
 
 
 class Missing(NamedTuple):
@@ -39,13 +33,13 @@ class PresentText:
 
     def __init__(self, shards: Sequence[Shard]) -> None:
         self._shards = shards
-        self._hashes = np.fromiter((hash(one) for sample in self._samples() for one in _passages(sample)), np.int64)
+        self._hashes = np.fromiter((hash(one) for sample in self._samples() for one in passages_of(sample)), np.int64)
         self._hashes.sort()
 
     def missing(self, shared: Iterable[Sample]) -> Missing:
         whole, at_edges, count = set[str](), set[str](), 0
         for sample in shared:
-            passages = _passages(sample)
+            passages = passages_of(sample)
             count += len(passages)
             for index, passage in enumerate(passages):
                 if not self._has(passage):
@@ -63,11 +57,11 @@ class PresentText:
     def _without_cut_sentences(self, passages: set[str]) -> set[str]:
         """A piece begins with the end of a sentence, and ends with the beginning of one."""
         documents = (one for one in self._samples() if not one.prompt and len(one.text) >= SHORTEST_CUT_CHARS)
-        sentences = (sentence for document in documents for sentence in _passages(document))
+        sentences = (sentence for document in documents for sentence in passages_of(document))
         while passages and (batch := sorted(islice(sentences, SORTED_AT_ONCE))):
             backwards = sorted(sentence[::-1] for sentence in batch)
             long = "\n".join(sentence for sentence in batch if len(sentence) > LONG_SENTENCE_CHARS)
-            passages = {one for one in passages if not (_begins_one(one, batch) or _begins_one(one[::-1], backwards))}
+            passages = {one for one in passages if not (begins_one(one, batch) or begins_one(one[::-1], backwards))}
             passages = {one for one in passages if len(one) < SHORTEST_CUT_CHARS or one not in long}
         return passages
 
@@ -75,14 +69,3 @@ class PresentText:
         for shard in self._shards:
             with contextlib.suppress(ConfigError, OSError):
                 yield from shard.samples()
-
-
-def _passages(sample: Sample) -> list[str]:
-    # A chunk has no lone surrogates.
-    prompt, text = (field.encode("utf-8", "replace").decode() for field in (sample.prompt, sample.text))
-    return [f"{prompt}\0{text}"] if prompt else list(filter(None, map(str.strip, _BOUNDARY.split(text))))
-
-
-def _begins_one(beginning: str, ordered: Sequence[str]) -> bool:
-    index = bisect.bisect_left(ordered, beginning)
-    return index < len(ordered) and ordered[index].startswith(beginning)

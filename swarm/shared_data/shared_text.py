@@ -22,6 +22,7 @@ from swarm.data.shared.division import Division
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.chunk_writer import file_digest, write_own_text
 from swarm.data.sources.file_sections import Shard
+from swarm.data.sources.late_exclusions import LateExclusions
 from swarm.errors import DiskFull, JoinError, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.home.run_store import RunStore
@@ -34,6 +35,7 @@ from swarm.peer.data.text_found import own_shards
 from swarm.peer.data.training_text import open_shared_stream
 from swarm.peer.join.run_folder import is_text_origin
 from swarm.shared_data.deleted_rows import DeletedRows
+from swarm.shared_data.hidden_rows import remove_hidden_text
 from swarm.shared_data.shared_stream import ReadingReports, SharedStream
 from swarm.shared_data.text_exchange import FETCH_POLL_S, TEXT, TextFetcher, TextObjectSource
 from swarm.store.garbage import text_budget_bytes
@@ -94,6 +96,8 @@ class SharedText:
         local = None if self._is_origin else self._files.local
         shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
+        if self._deleted is not None:
+            remove_hidden_text(self._run_store, store, self._deleted, self._cleaner, self._warn)
         self._server.share(TEXT, TextObjectSource(store, self._cleaner, self._check_withheld))
         if self._deleted is not None:
             self._watching = self._network.submit(self._watch_files())
@@ -105,7 +109,8 @@ class SharedText:
             self._emit(Check("text", self._summary(store), round(time.monotonic() - began, 1)))
         if local is not None and shards:
             self._own_shards = shards
-            stamps = {name: [shard.stamp for shard in found] for name, found in shards.items()}
+            sources = self._run.named_sources()
+            stamps = {name: LateExclusions(sources[name], found).stamps for name, found in shards.items()}
             self._own = self._own_store(stamps, lambda folder: write_own_text(self._run, folder, shards, store))
             what = "is added to the shared text, and is not sent to others"
             if not self._own.manifest.sources:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.config.data import for_added_text
+from swarm.config.data import without_hidden_text
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.additions import AddedPart, AdditionPlan, plan_addition
 from swarm.data.shared.chunk_store import ChunkStore, no_room_for_text
@@ -66,7 +66,7 @@ class TextAddition:
 
     def read(self, pattern: str, *, all_files: bool, warn: Callable[[str], None]) -> NewText:
         """Read files like those of the source, with its format and columns. Raises ConfigError and DiskFull."""
-        source = for_added_text(file_sources(self._run)[self._source])
+        source = without_hidden_text(file_sources(self._run)[self._source])
         source = dataclasses.replace(source, files=[pattern], eval_files=[], all_files=all_files)
         self._shards = find_shards(source, files=LocalFiles(), warn=warn)
         try:

@@ -1,7 +1,7 @@
 """Peers give each other the chunks of a run's shared text.
 
     refs      {added}    ->  one bit for each chunk: whether it is here. Added chunks are included only if both peers
-                             use the same list of additions
+                             use the same list of additions. With `cleaned`: whether it is here as a cleaned copy
     manifest  {digest}   ->  begins the pull of a list: the first one of the chunks, or that of the additions
     chunk     {digest}   ->  a chunk of such a list, or one chunk of the text, compressed
 
@@ -56,6 +56,7 @@ HAS_TOKEN = "a part of the text has an access token, and only the owner's peer c
 class TextRequest(Strict):
     digest: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
     added: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
+    cleaned: bool = False
 
 
 class TextObjectSource(ObjectSource):
@@ -80,9 +81,10 @@ class TextObjectSource(ObjectSource):
 
     async def refs(self, link: Link, header: dict[str, Any]) -> Answer:
         store = self._store
-        is_same_list = (await self._admit(header)).added == store.additions_digest
-        chunks = store.chunks.values() if is_same_list else store.manifest.chunks
-        return {}, np.packbits([store.has(chunk) for chunk in chunks]).tobytes()
+        asked = await self._admit(header)
+        chunks = store.chunks.values() if asked.added == store.additions_digest else store.manifest.chunks
+        bits = await asyncio.to_thread(list, map(store.has_cleaned if asked.cleaned else store.has, chunks))
+        return {}, np.packbits(bits).tobytes()
 
     async def chunk(self, link: Link, header: dict[str, Any]) -> Answer:
         refuse_if_unread(link)
@@ -171,11 +173,42 @@ class TextFetcher:
                 await asyncio.sleep(FETCH_POLL_S if found is None else MOST_AT_ONCE / MOST_CHUNKS_PER_S)
 
         workers = [asyncio.ensure_future(work(number)) for number in range(MOST_AT_ONCE)]
+        if self._cleaner.may_have_hidden_text and not self._cleaner.is_owner:
+            workers.append(asyncio.ensure_future(self._exchange_originals(store)))
         try:
             await asyncio.gather(*workers)
         finally:
             for worker in workers:
                 worker.cancel()
+
+    async def _exchange_originals(self, store: ChunkStore) -> None:
+        """Ask each peer once for the cleaned copies of the chunks that are here. Training reads these until then."""
+        asked: set[tuple[str, str]] = set()
+        while True:
+            added = store.additions_digest
+            for peer_id in self._holders():
+                if (peer_id, added) not in asked and self._may_ask(peer_id) and await self._get_cleaned(store, peer_id):
+                    asked.add((peer_id, added))
+            await asyncio.sleep(OFFER_S)
+
+    async def _get_cleaned(self, store: ChunkStore, peer_id: str) -> bool:
+        """Returns whether this peer has no more to give."""
+        try:
+            offered = set(await self._held_by(store, peer_id, cleaned=True))
+        except NetworkError:
+            return False
+        for chunk in store.train_chunks:
+            if chunk in offered and store.has(chunk) and not store.has_cleaned(chunk):
+                await self._fetch(store, peer_id, chunk)
+                if not store.has_cleaned(chunk):
+                    return False
+                await asyncio.sleep(MOST_AT_ONCE / MOST_CHUNKS_PER_S)
+        return True
+
+    async def _held_by(self, store: ChunkStore, peer_id: str, *, cleaned: bool = False) -> list[TextChunk]:
+        chunks, header = list(store.chunks.values()), {"added": store.additions_digest, "cleaned": cleaned}
+        bits = await self._ask(peer_id, "refs", header, max_answer=MAX_HELD_BYTES)
+        return list(itertools.compress(chunks, np.unpackbits(np.frombuffer(bits, np.uint8))))
 
     async def _choose(self, store: ChunkStore, needed: list[TextChunk]) -> tuple[str, TextChunk] | None:
         """(peer id, chunk) to fetch next."""
@@ -209,13 +242,11 @@ class TextFetcher:
         else:
             return
         self._ask_again_at[peer_id] = time.monotonic() + TEXT_CALL_S
-        chunks = list(store.chunks.values())
         try:
-            bits = await self._ask(peer_id, "refs", {"added": added}, max_answer=MAX_HELD_BYTES)
+            held = await self._held_by(store, peer_id)
         except NetworkError as error:
             return self._failed(peer_id, error)
         if self._ask_again_at[peer_id] < math.inf:
-            held = list(itertools.compress(chunks, np.unpackbits(np.frombuffer(bits, np.uint8))))
             missing = [chunk for chunk in held if not store.has(chunk)]
             order = random.sample(missing, len(missing))
             self._offers[peer_id] = _ChunkOffer(count, added, {chunk.digest for chunk in held}, order)

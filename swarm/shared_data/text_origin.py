@@ -54,6 +54,7 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
         run_store = home.run_store(run.run_id)
         run_store.shared_files.write(shared_files_with(run_store, names))
         note_stamps(run_store, stamps)
+        run_store.text_cleaned.delete()
         run_store.objects.mkdir(mode=0o700, exist_ok=True)
         (folder := text_folder(run_store, run)).mkdir(mode=0o700, exist_ok=True)
         for file in list(draft.iterdir()):  # one by one, because the folder may hold added text

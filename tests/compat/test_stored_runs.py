@@ -213,8 +213,12 @@ def test_friends_who_update_on_different_days_meet_again_and_keep_their_credit(s
 
 
 def join_as_newcomer(folder):
-    """Only the peer with the mailbox is running."""
+    """Only the peer with the mailbox is running. It cannot tell an unspent invitation from a used one until the owner
+    has been there."""
     folder.repeat("box").first("ready")
+    owner = folder.repeat("ada", "--join-timeout-s", "1")
+    owner.first("ready")
+    owner.stop()
     options = "--home", "cy", "--listen", "/ip4/127.0.0.1/tcp/0", "--device", "cpu", "--ui", "json", "--no-compile"
     return folder.start("swarm", "join", *folder.record["unspent_invitation"], *options, "--join-timeout-s", "5")
 

@@ -1,6 +1,7 @@
 """Friends who are never online together continue each other's work through the mailbox of a rendezvous peer."""
 
 import json
+import os
 import shlex
 import shutil
 import time
@@ -17,6 +18,7 @@ from swarm.errors import NotAdmitted, PeerRefused
 from swarm.mailbox import base_files, run_mailbox
 from swarm.mailbox.client import MailboxClient
 from swarm.mailbox.deposit import deposit_work, reason_to_rejoin
+from swarm.mailbox.owner_mailbox import OwnerMailbox
 from swarm.mailbox.store import MailboxStore
 from swarm.peer.invitations.invitation import invite_line
 from tests.full_disk import FullDisk
@@ -190,9 +192,13 @@ def test_the_owner_replaces_a_chunk_with_a_token_that_an_earlier_release_has_dep
         line = group.invitation()
         assert deposit_work(group.owner.participant)
         group.owner.close()
-    owner = group.join("owner")
-    assert deposit_work(owner.participant) and has_token(owner)
-    owner.close()
+    [record] = tmp_path.glob("mailbox/*/uses")
+    record.unlink()
+    os.utime(record.parent, (time.time() - 60,) * 2)
+    with pytest.raises(NotAdmitted, match="has been updated"):
+        group.join("ada", **line, join_timeout_s=1.0)
+    with OwnerMailbox.open(group.owner.home, group.owner.participant.run, print):  # a look is enough
+        assert has_token(group.owner)
     ada = group.join("ada", **line)
     ada.participant.start_averaging()
     train(ada)

@@ -1,5 +1,6 @@
 """A mailbox admits no more people for an invitation than the peers do."""
 
+import os
 import time
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from swarm.errors import PeerRefused
 from swarm.mailbox import invitation_uses
 from swarm.mailbox.client import MailboxClient
-from swarm.mailbox.invitation_uses import InvitationUses
+from swarm.mailbox.invitation_uses import AWAITS_OWNER, InvitationUses
 from swarm.mailbox.store import MailboxStore
 from swarm.network.access.tickets import Ticket, encode
 from tests.swarm.network_support import LOOPBACK, key, key_of
@@ -46,8 +47,26 @@ def test_the_owners_record_wins():
     assert admitted(uses, ticket("eve"), ticket("ada")) == [False, True]
 
 
-def test_an_earlier_friend_keeps_her_access_to_a_box_without_a_record():
-    uses, ada, eve = InvitationUses.load(b""), ticket("ada", date=NOW - 600), ticket("eve")
+@pytest.mark.parametrize("record", [b"", b'{"places'], ids=["missing", "damaged"])
+def test_a_box_without_a_record_admits_only_earlier_friends_and_those_whom_a_member_names(record):
+    uses, ada, bo = InvitationUses.load(record, NOW - 60), ticket("ada", date=NOW - 600), ticket("bo", "second")
+    assert uses.admit(ticket("eve"), NOW) == AWAITS_OWNER
+    assert admitted(uses, bo, ada, OWNER) == [False, True, True]
+    uses.add({key_of("bo"): key_of("second")}, ada, NOW)
+    assert admitted(uses, bo, ticket("cy", "third")) == [True, False]
+    uses.add({}, OWNER, NOW)
+    assert admitted(uses, ticket("cy", "third"), ticket("eve"), ada) == [True, False, True]
+
+
+def test_an_earlier_friend_whom_the_owner_has_never_met_keeps_her_access():
+    uses = InvitationUses.load(b"", NOW - 60)
+    uses.add({}, OWNER, NOW)
+    ada, eve, backdated = ticket("ada", date=NOW - 600), ticket("eve"), ticket("mallory", date=NOW - 900)
+    assert admitted(uses, eve, ada, eve, backdated) == [True, True, False, False]
+
+
+def test_of_two_earlier_holders_the_first_keeps_her_access():
+    uses, ada, eve = InvitationUses.load(b"", NOW), ticket("ada", date=NOW - 600), ticket("eve")
     assert admitted(uses, eve) == [True]
     uses.add({key_of("eve"): key_of("first")}, eve, NOW)
     assert admitted(uses, ada, eve) == [True, False]
@@ -75,12 +94,10 @@ def test_the_record_is_bounded(monkeypatch):
     assert all(admitted(uses, *(ticket(number, f"for {number}") for number in range(5)))) and len(uses.places) == 3
 
 
-@pytest.mark.slow
-def test_a_mailbox_keeps_the_record_and_shuts_out_whom_the_owner_has_not_admitted(nets, folder, tmp_path):
-    name, store = f"{OWNER.owner}.{OWNER.run_id}", MailboxStore(tmp_path / "mailbox", 10**7)
-    store.begin(name, "owner", 0)
-    store.commit(name, "owner", after=0, pieces=[], index=b"sealed")  # as 0.10 has left it
-    meeting = nets.make("rendezvous")
+@pytest.fixture
+def mailbox(nets, folder, tmp_path):
+    """Its store, and a function that connects a person with a ticket."""
+    store, meeting = MailboxStore(tmp_path / "mailbox", 10**7), nets.make("rendezvous")
     meeting.run(meeting.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[], mailbox=store))
 
     def connect(person, own):
@@ -93,13 +110,37 @@ def test_a_mailbox_keeps_the_record_and_shuts_out_whom_the_owner_has_not_admitte
         assert network.run(client.find())
         return network, client
 
-    (eve, eves), (owner, owners) = connect("eve", ticket("eve")), connect("owner", OWNER)
+    return store, connect
+
+
+@pytest.mark.slow
+def test_a_mailbox_keeps_the_record_and_shuts_out_whom_the_owner_has_not_admitted(mailbox, tmp_path):
+    name, (store, connect) = f"{OWNER.owner}.{OWNER.run_id}", mailbox
+    store.begin(name, "owner", 0)
+    store.commit(name, "owner", after=0, pieces=[], index=b"sealed")  # as 0.10 has left it
+    os.utime(tmp_path / "mailbox" / name, (NOW - 60, NOW - 60))
+    (eve, eves), (owner, owners) = connect("eve", ticket("eve", date=NOW - 90)), connect("owner", OWNER)
+    cy, cys = connect("cy", ticket("cy", "second"))
     assert eve.run(eves.open(0)).index == b"sealed"
+    with pytest.raises(PeerRefused, match=AWAITS_OWNER):
+        cy.run(cys.open(0))
     assert not owner.membership.admit(key_of("ada"), encode(ticket("ada")))
     owner.run(owners.open(0))
+    owner.run(owners.tell_uses())
+    assert owners.awaits_owner and cy.run(cys.open(0)).index == b"sealed" and not cys.awaits_owner
     with pytest.raises(PeerRefused, match="no box is open"):
         eve.run(eves.read("0" * 32))
     with pytest.raises(PeerRefused, match=USED_UP):
         eve.run(eves.open(0))
-    restarted = InvitationUses.load(MailboxStore(tmp_path / "mailbox", 10**7).uses(name))
+    restarted = InvitationUses.load(MailboxStore(tmp_path / "mailbox", 10**7).uses(name), 0)
     assert USED_UP in eves.refusal and admitted(restarted, ticket("eve"), ticket("ada")) == [False, True]
+
+
+@pytest.mark.nightly
+def test_a_new_box_that_a_friend_has_filled_does_not_await_the_owner(mailbox):
+    _, connect = mailbox
+    (ada, adas), (bo, bos) = connect("ada", ticket("ada")), connect("bo", ticket("bo", "second"))
+    ada.run(adas.open(0))
+    ada.run(adas.begin(0))
+    assert ada.run(adas.commit(after=0, pieces=[], index=b"sealed"))
+    assert bo.run(bos.open(0)).index == b"sealed" and not bos.awaits_owner

@@ -2,7 +2,8 @@
 every peer.
 
 The forms follow the rules of the scanner Kingfisher 1.5, which itself takes longer to load than most texts take to
-read. A new form changes the documents that have it, and thereby which are held out. So stored runs keep their list.
+read. A new form changes the documents that have it, and thereby which are held out. So stored runs choose those
+with their own list, and then train `without_tokens`.
 """
 
 import functools
@@ -59,6 +60,13 @@ class SecretForms:
 
 def forms_of(ignored_marks: Collection[str]) -> SecretForms:
     return FIRST_FORMS if MORE_TOKENS in ignored_marks else ALL_FORMS
+
+
+def without_tokens(sample: Sample) -> Sample:
+    """A document without its lines that have a token of any form. A row with a prompt becomes empty."""
+    if not ALL_FORMS.occur_in_sample(sample):
+        return sample
+    return Sample(sample.name, ALL_FORMS.without_their_lines(sample.text) if sample.kind == "text" else "")
 
 
 def _long_words(text: str) -> Iterator[str]:

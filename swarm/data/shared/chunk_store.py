@@ -87,6 +87,15 @@ class ChunkStore:
     def has(self, chunk: TextChunk) -> bool:
         return chunk.digest in self._sizes
 
+    def has_cleaned(self, chunk: TextChunk) -> bool:
+        return is_cleaned(self._path(chunk.digest))
+
+    @property
+    def train_chunks(self) -> list[TextChunk]:
+        """All chunks except the held-out ones."""
+        held_out = {source.held_out for source in self.manifest.sources.values()}
+        return [chunk for chunk in self.chunks.values() if chunk not in held_out]
+
     @property
     def num_present(self) -> int:
         return len(self._sizes)
@@ -201,6 +210,13 @@ def split_cleaned(sent: bytes) -> tuple[bytes, bytes]:
     """(signature, compressed rows). The signature is empty unless this is a cleaned copy."""
     end = len(CLEANED) + SIGNATURE_BYTES
     return (sent[len(CLEANED) : end], sent[end:]) if sent.startswith(CLEANED) else (b"", sent)
+
+
+def is_cleaned(path: Path) -> bool:
+    """Whether a file is the cleaned copy of a chunk."""
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        return file.read(len(CLEANED)) == CLEANED
+    return False
 
 
 def write_private(path: Path, content: bytes) -> None:

@@ -1,16 +1,18 @@
-"""Keeps access tokens in the shared text of a stored run from newcomers.
+"""Keeps access tokens and hidden text in the shared text of a stored run from newcomers.
 
 That text was made when fewer tokens were recognized, and its digests cannot change. So nobody sends a chunk that has
 one. The owner's peer sends a signed copy without those rows instead, which the others keep and pass on in its place.
+Only the owner's files show what was hidden, so members also exchange their originals for the copies without that.
 """
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from swarm.config import RunConfig
+from swarm.config.data import HIDDEN_TEXT
 from swarm.data.base.sample import Sample
-from swarm.data.files.credentials import ALL_FORMS, MORE_TOKENS
+from swarm.data.files.credentials import ALL_FORMS, MORE_TOKENS, without_tokens
 from swarm.data.shared.chunk_store import (
     ADDED_ENDING,
     CHUNK_ENDING,
@@ -32,8 +34,14 @@ class ChunkCleaner:
         self._text_digest = run.text_digest
         self._owner = run.access.owner if run.access is not None else None
         self._keypair = keypair
-        self._may_have_tokens = any(MORE_TOKENS in source.ignored_marks for source in file_sources(run).values())
+        marks = {mark for source in file_sources(run).values() for mark in source.ignored_marks}
+        self._may_have_tokens = MORE_TOKENS in marks
+        self.may_have_hidden_text = HIDDEN_TEXT in marks
         self._has_token: dict[str, bool] = {}
+
+    @property
+    def is_owner(self) -> bool:
+        return self._keypair.peer_id == self._owner
 
     def has_token(self, store: ChunkStore, chunk: TextChunk) -> bool:
         """Whether this peer's copy of a chunk must not be sent."""
@@ -45,9 +53,13 @@ class ChunkCleaner:
         """What this peer may send for a chunk, if anything."""
         if not self.has_token(store, chunk):
             return store.compressed(chunk)
-        if self._keypair.peer_id != self._owner or (samples := store.peek(chunk)) is None:
-            return None
-        compressed = zlib.compress(b"".join(map(encode_sample, _without_tokens(samples))), COMPRESSION_LEVEL)
+        samples = store.peek(chunk) if self.is_owner else None
+        return None if samples is None else self.cleaned(chunk, samples)
+
+    def cleaned(self, chunk: TextChunk, samples: Iterable[Sample]) -> bytes:
+        """The owner's signed copy of a chunk with only these samples, and without their tokens."""
+        kept = (sample for sample in map(without_tokens, samples) if sample.text)
+        compressed = zlib.compress(b"".join(map(encode_sample, kept)), COMPRESSION_LEVEL)
         return CLEANED + self._keypair.sign(self._signed(chunk, compressed)) + compressed
 
     def replacements(self, folder: Path) -> Iterator[tuple[str, bytes | None]]:
@@ -68,11 +80,3 @@ class ChunkCleaner:
 
     def _signed(self, chunk: TextChunk, compressed: bytes) -> bytes:
         return f"swarm cleaned chunk\0{self._run_id}\0{chunk.digest}\0".encode() + compressed
-
-
-def _without_tokens(samples: list[Sample]) -> Iterator[Sample]:
-    for sample in samples:
-        if not ALL_FORMS.occur_in_sample(sample):
-            yield sample
-        elif sample.kind == "text" and (text := ALL_FORMS.without_their_lines(sample.text)):
-            yield Sample(sample.name, text)

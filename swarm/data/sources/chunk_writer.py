@@ -38,6 +38,7 @@ from swarm.data.shared.manifest import (
 )
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, content_key, split_samples
+from swarm.data.sources.late_exclusions import LateExclusions
 from swarm.data.sources.shards import find_shards, has_rows
 from swarm.errors import ConfigError
 from swarm.host.files import read_at
@@ -109,9 +110,13 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
         eval_shards: list[Shard] | None = [] if "inner_splits" in source.ignored_marks else None
         by_size = source.held_out_by == "size"
         rule = HeldOutRule(source.held_out_percent, eval_shards=eval_shards, by_size=by_size, is_mixed=source.documents)
+        exclusions = LateExclusions(source, found)
         with SampleSpool(folder) as train, SampleSpool(folder) as held_out:
             for sample, is_held_out, _ in split_samples([partial(_without, known, read) for read in new], rule):
-                (held_out if is_held_out else train).add(sample)
+                if is_held_out:
+                    held_out.add(sample)
+                elif (remainder := exclusions.remainder(sample)).text:
+                    train.add(remainder)
             if len(train):
                 chunks = train.write_chunks(key, chunk_factor(run, name), bundles=source.fill_rows)
                 sources[name] = SharedSource(train=chunks, held_out=held_out.write_sample(key), samples=len(train))

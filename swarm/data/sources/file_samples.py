@@ -136,6 +136,18 @@ def has_validation_rows(path: Path, source: SourceConfig) -> bool:
     return False
 
 
+def workbook_samples(path: Path, source: SourceConfig) -> dict[str, Sample]:
+    """The good samples of a workbook, by the sheet and the line of their rows."""
+    read = _with_options(read_workbook, path, source, ignore_note)
+    reader = RowReader(source, partial(read, path))
+    found = {}
+    with contextlib.suppress(ConfigError):  # reading the samples reports it
+        for row in read(path, reader.pick):
+            if isinstance(sample := next(reader.samples([row], "", ignore_note), None), Sample):
+                found[row[0]] = sample
+    return found
+
+
 def _is_own_structure(path: Path, source: SourceConfig) -> bool:
     """Whether a .json file has the structure of its format (task_files.py), and not rows."""
     if begins_with(path, b"["):

@@ -13,6 +13,7 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, groupby, takewhile
+from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from swarm.config import SourceConfig
@@ -51,6 +52,8 @@ LARGEST_SKIPPED_BYTES = 2**23
 """A larger row group is sampled at its start"""
 
 ReadAll = Callable[[Note], Iterable[Sample | ConfigError]]
+Locate = Callable[[], tuple[Path, SourceConfig]]
+"""Returns the path of a file, and how it is read."""
 KeepGood = Callable[[ReadAll], Iterator[Sample]]
 """Skips and reports bad rows, as `LeftOut.keep_good` does."""
 
@@ -306,6 +309,8 @@ class Shard(NamedTuple):
     """`file.sample` without the bad rows."""
     read_unfiltered: ReadAll = lambda note: ()
     """Also yields the errors of bad rows, and counts nothing."""
+    locate: Locate | None = None
+    """Only for a local file."""
 
     def findings(self) -> list[str]:
         """What the reader detects at the start of the file."""

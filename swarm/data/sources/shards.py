@@ -37,7 +37,7 @@ from swarm.data.files.task_files import task_paths
 from swarm.data.files.text_cache import stamp_of
 from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples, without_credentials
-from swarm.data.sources.file_sections import Divisible, FileSections, ReadAll, Section, Shard, content_size
+from swarm.data.sources.file_sections import Divisible, FileSections, Locate, ReadAll, Section, Shard, content_size
 from swarm.data.sources.kept_samples import read_once
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
 from swarm.data.text.cell_values import Note
@@ -71,6 +71,7 @@ class ShardFile(NamedTuple):
     read: ReadAll
     file: Divisible | None = None
     size: int = 0
+    locate: Locate | None = None
 
 
 def has_rows(shards: list[Shard]) -> bool:
@@ -172,7 +173,8 @@ def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles
             ranged = RangedFile.local(path, size=status.size)
             sections = FileSections(ranged, name, size, partial(_reading_of, path, name, readings))
         stamp = stamp_of(path, status) + columns
-        return ShardFile(name, stamp, partial(_read_file, path, name, readings, form), sections, size)
+        read = partial(_read_file, path, name, readings, form)
+        return ShardFile(name, stamp, read, sections, size, lambda: (path, _reading_of(path, name, readings)))
 
     return [describe(name, path) for name, path in paths]
 
@@ -236,6 +238,7 @@ def _as_shards(
             file.size,
             None if file.file is None else partial(sample, index, file.file),
             file.read,
+            file.locate,
         )
         for index, file in enumerate(found)
     ]

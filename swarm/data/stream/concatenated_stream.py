@@ -329,7 +329,9 @@ def open_data(
         store = samples.text_cache(cache, _identity(tokenizer))
     if store.path(_ENDING).exists():
         return open_file(store.path(_ENDING))
-    parts = ((text.sample.text, text.is_first) for text in read_split(samples) if not text.is_held_out)
+    trained = (found for found in read_split(samples) if not found.is_held_out)
+    remainders = ((samples.exclusions().remainder(found.sample).text, found.is_first) for found in trained)
+    parts = ((text, is_first) for text, is_first in remainders if text)
     blocks, first = tokenize_parts(parts, tokenizer, source=samples.source), list[Ids]()
     while sum(map(len, first)) < (PREFIX_CHARS if is_byte_tokenizer(tokenizer) else PREFIX_CHARS // 4):
         if (block := next(blocks, None)) is None:

@@ -24,6 +24,7 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_samples
 from swarm.data.sources.interleaved import interleave_if_large
+from swarm.data.sources.late_exclusions import LateExclusions
 from swarm.data.sources.shards import cache_settings, find_shards, has_rows
 from swarm.data.stream.sample_blocks import BLOCK_TASKS, SampleBlocks, ShuffledBlocks, StreamedBlocks, TaskBlocks
 from swarm.data.stream.sample_reader import ReadSettings, SampleFile, TextCopy, encode_samples
@@ -62,6 +63,7 @@ class SampleSource:
         self._lock = threading.Lock()
         self._shards: list[Shard] | None = None
         self._rule: HeldOutRule | None = None
+        self._exclusions: LateExclusions | None = None
         self._train: list[Sample] | SampleFile | TextCopy | None = None
 
     @property
@@ -81,6 +83,12 @@ class SampleSource:
         if self._rule is None:
             self._rule = HeldOutRule.of(self.source, cache=self._cache, files=self._files, warn=self.warn)
         return self._rule
+
+    def exclusions(self) -> LateExclusions:
+        """What the training side has to lose. Raises the errors of `shards`."""
+        if self._exclusions is None:
+            self._exclusions = LateExclusions(self.source, [] if self.is_shared else self._found(), self.warn)
+        return self._exclusions
 
     def check_first_sample(self) -> None:
         """Read the first sample, to find errors early. Raises ConfigError if the source is empty or no sample fits its
@@ -102,7 +110,7 @@ class SampleSource:
 
     def held_out(self) -> Iterator[Sample]:
         """The held-out samples of a source that is shared or not streamed. Raises the errors of `shards`."""
-        return self._side(is_held_out=True)
+        return (found.sample for found in self.split() if found.is_held_out)
 
     def split(self) -> Iterator[SplitSample]:
         """All samples in their order, each with its side; of a shared source only the held-out ones."""
@@ -114,14 +122,16 @@ class SampleSource:
 
     def text_cache(self, folder: Path, *settings: object) -> TextCache:
         """The cache of files that are derived from this source. `settings`: what else they depend on."""
-        stamps = [shard.stamp for shard in (*self._found(), *(self.rule().eval_shards or ()))]
+        stamps = [*self.exclusions().stamps, *(shard.stamp for shard in self.rule().eval_shards or ())]
         return TextCache(folder, settings=[self.name, cache_settings(self.source), *settings], content=stamps)
 
     def open_blocks(self, key: str, settings: ReadSettings) -> SampleBlocks:
-        if self.source.streaming and self.source.fill_rows and len(self.shards()) >= BLOCK_TASKS:
-            return TaskBlocks(self.shards(), self.rule(), key=key, settings=settings)
         if self.source.streaming:
-            return StreamedBlocks(self.shards(), self.rule(), key=key, settings=settings)
+            self.rule()  # its errors come here, and not in the threads that read
+        if self.source.streaming and self.source.fill_rows and len(self.shards()) >= BLOCK_TASKS:
+            return TaskBlocks(self.shards(), self._trained_pieces, key=key, settings=settings)
+        if self.source.streaming:
+            return StreamedBlocks(self.shards(), self._trained_pieces, key=key, settings=settings)
         return ShuffledBlocks(self.train(), key=key, settings=settings)
 
     def _found(self) -> list[Shard]:
@@ -132,11 +142,11 @@ class SampleSource:
     def _read(self) -> list[Sample] | SampleFile | TextCopy:
         is_chat = self.source.format in CHAT_FORMATS
         if self._cache is None or not (is_chat or self.source.format == "text"):
-            return list(self._side(is_held_out=False))
+            return list(self._trained())
         store = self.text_cache(self._cache)
         if store.path(COPY_ENDING).exists():
             return SampleFile(store.path(COPY_ENDING))
-        samples, first, chars = self._side(is_held_out=False), list[Sample](), 0
+        samples, first, chars = self._trained(), list[Sample](), 0
         for sample in samples:
             first.append(sample)
             chars += len(sample.text)
@@ -149,8 +159,12 @@ class SampleSource:
                 return TextCopy(first, store.write_in_background(COPY_ENDING, content, SampleFile))
         return first
 
-    def _side(self, *, is_held_out: bool) -> Iterator[Sample]:
-        return (found.sample for found in self.split() if found.is_held_out == is_held_out)
+    def _trained(self) -> Iterator[Sample]:
+        return self.exclusions().trained(found.sample for found in self.split() if not found.is_held_out)
+
+    def _trained_pieces(self, samples: Iterable[Sample]) -> list[Sample]:
+        pieces = (piece for sample in samples for piece in self.rule().pieces(sample))
+        return list(self.exclusions().trained(piece for piece, is_held_out in pieces if not is_held_out))
 
 
 class RowSource:

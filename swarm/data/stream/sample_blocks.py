@@ -2,7 +2,7 @@
 
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Protocol
 
@@ -12,7 +12,6 @@ from swarm.data.base.thread_map import thread_map
 from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.sources.block_layout import BLOCK_BYTES, BlockLayout, BlockReader
 from swarm.data.sources.file_sections import Shard
-from swarm.data.sources.held_out_split import HeldOutRule
 from swarm.data.stream.sample_reader import ReadSettings, SampleFile, ShuffledReader, TextCopy
 
 COMPARED_SAMPLES = 256
@@ -22,6 +21,9 @@ BYTES_AHEAD = 2**23
 LARGEST_SHARE_AHEAD = 1 / 64
 """Another peer may take the blocks that this one has loaded"""
 BLOCK_TASKS = 16
+
+TrainedPieces = Callable[[Iterable[Sample]], list[Sample]]
+"""Returns what is trained on of some samples"""
 
 
 class SampleBlocks(Protocol):
@@ -49,11 +51,11 @@ class SampleBlocks(Protocol):
 class StreamedBlocks:
     """Reads each block from the files when it is needed."""
 
-    def __init__(self, shards: Sequence[Shard], rule: HeldOutRule, *, key: str, settings: ReadSettings) -> None:
+    def __init__(self, shards: Sequence[Shard], trained: TrainedPieces, *, key: str, settings: ReadSettings) -> None:
         first = next((sample for shard in shards for sample in shard.samples()), Sample("", ""))
         self._layout = BlockLayout(shards, key=key, is_text=first.kind == "text")
         self._reader = BlockReader(self._layout)
-        self._rule = rule
+        self._trained = trained
         self._key = key
         self._settings = settings
         self.num_blocks = self._layout.num_blocks
@@ -69,9 +71,8 @@ class StreamedBlocks:
 
     def read(self, pass_number: int, number: int) -> list[SampleGroup]:
         samples = self._reader.read(self._layout.block(pass_number, number))
-        trained = [piece for sample in samples for piece, is_held_out in self._rule.pieces(sample) if not is_held_out]
         rng = seeded_rng(self._key, pass_number, number)
-        return self._settings.groups(trained, rng)
+        return self._settings.groups(self._trained(samples), rng)
 
     def is_outdated(self) -> bool:
         return False
@@ -81,9 +82,9 @@ class TaskBlocks:
     """The blocks of streamed tasks that each have a file, as those of P3 do. A block reads a random place in each of a
     few files. These are drawn uniformly, whereas `StreamedBlocks` would read little else than the largest tasks."""
 
-    def __init__(self, shards: Sequence[Shard], rule: HeldOutRule, *, key: str, settings: ReadSettings) -> None:
+    def __init__(self, shards: Sequence[Shard], trained: TrainedPieces, *, key: str, settings: ReadSettings) -> None:
         self._shards = shards
-        self._rule = rule
+        self._trained = trained
         self._key = key
         self._settings = settings
         self._is_remote = any(shard.file is not None and shard.file.is_remote for shard in shards)
@@ -110,8 +111,7 @@ class TaskBlocks:
     def _read_place(self, shard: Shard, place: float) -> list[Sample]:
         assert shard.sample is not None
         samples, _ = shard.sample([place], BLOCK_BYTES // BLOCK_TASKS)
-        pieces = (piece for sample in samples if sample.text for piece in self._rule.pieces(sample))
-        return [piece for piece, is_held_out in pieces if not is_held_out]
+        return self._trained(sample for sample in samples if sample.text)
 
 
 class ShuffledBlocks:

@@ -19,6 +19,7 @@ from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.text_stream import TextClosed, empty_epoch
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.row_packing import PackedRow
+from swarm.data.files.credentials import MORE_TOKENS, without_tokens
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import SharedSource, TextChunk
 from swarm.data.shared.pass_split import PassSplit, ReadingReport, Slots
@@ -122,7 +123,9 @@ class ChunkRows:
                 samples = self.store.samples(chunk)
                 if samples is None:
                     return None
-                if not samples:  # a cleaned copy has lost its only row
+                if MORE_TOKENS in self._source.ignored_marks:
+                    samples = [sample for sample in map(without_tokens, samples) if sample.text]
+                if not samples:  # it has lost its only row
                     return []
                 for other_pass in [cached for cached in self._cache if cached[1] == chunk.digest]:
                     del self._cache[other_pass]  # or a short text would be in memory several times
