@@ -268,7 +268,9 @@ class RunMailbox:
         other = {folder / name: one for name, one in files.items() if folder_bytes([folder / name]) != one.size}
         await self._download({path: one for path, one in other.items() if path.suffix != CHUNK_ENDING})
         if other and (store := await asyncio.to_thread(ChunkStore.open, folder, run.text_digest)) is not None:
-            await self._download(await asyncio.to_thread(chunks_to_collect, store, files, max_bytes))
+            await self._download(
+                await asyncio.to_thread(chunks_to_collect, store, self._cleaner_of(run), files, max_bytes)
+            )
 
     async def _collect_state(self, run: RunConfig, snapshot: RunSnapshot) -> None:
         if not await asyncio.to_thread(wants_model, self._store, run, snapshot.progress.rank):
@@ -396,9 +398,13 @@ class RunMailbox:
             files=files | await self._box.upload(blobs),
         )
 
-    async def _text_changes(self, run: RunConfig) -> TextChanges:
+    def _cleaner_of(self, run: RunConfig) -> ChunkCleaner:
         self._cleaner = self._cleaner or ChunkCleaner(run, self._network.keypair)
-        return await asyncio.to_thread(text_changes, text_folder(self._store, run), self._cleaner, self.snapshot)
+        return self._cleaner
+
+    async def _text_changes(self, run: RunConfig) -> TextChanges:
+        folder = text_folder(self._store, run)
+        return await asyncio.to_thread(text_changes, folder, self._cleaner_of(run), self.snapshot)
 
     async def _clean_text(self, box: RunBox) -> bool:
         """Replace the chunks with access tokens in a box of an earlier release. Returns whether newcomers may read it

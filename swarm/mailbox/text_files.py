@@ -7,13 +7,14 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore, is_cleaned
+from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.spool import DiskSpool
 from swarm.mailbox.remote_store import SealedFile
-from swarm.mailbox.snapshot import SNAPSHOT_FILE_NAME, RunSnapshot
+from swarm.mailbox.snapshot import RunSnapshot
+from swarm.store.model_offer import SNAPSHOT_FILE_NAME
 
 
 class TextChanges(NamedTuple):
@@ -32,7 +33,7 @@ def text_changes(folder: Path, cleaner: ChunkCleaner, snapshot: RunSnapshot | No
     found = {path.name: path for path in folder.glob("*") if re.fullmatch(SNAPSHOT_FILE_NAME, f"text/{path.name}")}
     uploads = {name: file_blob(path) for name, path in found.items() if name not in stored}
     resized = {name for name in found.keys() & stored.keys() if stored[name].size != folder_bytes([found[name]])}
-    outdated = {name for name in resized if is_cleaned(found[name])}
+    outdated = {name for name in resized if cleaner.is_signed_copy(found[name])}
     uploads |= {name: file_blob(found[name]) for name in outdated}
     for name, cleaned in cleaner.replacements(folder):
         if name in stored and name not in resized:
@@ -46,7 +47,9 @@ def text_changes(folder: Path, cleaner: ChunkCleaner, snapshot: RunSnapshot | No
     )
 
 
-def chunks_to_collect(store: ChunkStore, files: Mapping[str, SealedFile], max_bytes: float) -> dict[Path, SealedFile]:
+def chunks_to_collect(
+    store: ChunkStore, cleaner: ChunkCleaner, files: Mapping[str, SealedFile], max_bytes: float
+) -> dict[Path, SealedFile]:
     """The chunks of a box that are missing here or are cleaned there, as far as training needs them or they fit."""
     held_out = [source.held_out for source in store.manifest.sources.values() if source.held_out is not None]
     kept = {chunk.digest + CHUNK_ENDING for chunk in held_out if store.compressed(chunk) is not None}
@@ -58,7 +61,7 @@ def chunks_to_collect(store: ChunkStore, files: Mapping[str, SealedFile], max_by
         if name not in files or name in kept or not name.endswith(CHUNK_ENDING):
             continue
         growth = files[name].size - folder_bytes([path])
-        if growth and not is_cleaned(path) and (name in needed or growth <= max(0, room)):
+        if growth and (name in needed or growth <= max(0, room)) and not cleaner.is_signed_copy(path):
             chosen[path], room = files[name], room - growth
     return chosen
 

@@ -30,4 +30,4 @@ def remove_hidden_text(
             samples = store.peek(chunk) or []
             if (shown := list(map(hidden.shown, samples))) != samples:
                 store.add(chunk, cleaner.cleaned(chunk, shown))
-    run_store.text_cleaned.write(b"")
+    run_store.text_cleaned.write_soon(b"")

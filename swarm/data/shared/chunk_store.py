@@ -88,7 +88,9 @@ class ChunkStore:
         return chunk.digest in self._sizes
 
     def has_cleaned(self, chunk: TextChunk) -> bool:
-        return is_cleaned(self._path(chunk.digest))
+        with contextlib.suppress(FileNotFoundError), self._path(chunk.digest).open("rb") as file:
+            return file.read(len(CLEANED)) == CLEANED
+        return False
 
     @property
     def train_chunks(self) -> list[TextChunk]:
@@ -210,13 +212,6 @@ def split_cleaned(sent: bytes) -> tuple[bytes, bytes]:
     """(signature, compressed rows). The signature is empty unless this is a cleaned copy."""
     end = len(CLEANED) + SIGNATURE_BYTES
     return (sent[len(CLEANED) : end], sent[end:]) if sent.startswith(CLEANED) else (b"", sent)
-
-
-def is_cleaned(path: Path) -> bool:
-    """Whether a file is the cleaned copy of a chunk."""
-    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        return file.read(len(CLEANED)) == CLEANED
-    return False
 
 
 def write_private(path: Path, content: bytes) -> None:

@@ -60,7 +60,7 @@ class ChunkCleaner:
         """The owner's signed copy of a chunk with only these samples, and without their tokens."""
         kept = (sample for sample in map(without_tokens, samples) if sample.text)
         compressed = zlib.compress(b"".join(map(encode_sample, kept)), COMPRESSION_LEVEL)
-        return CLEANED + self._keypair.sign(self._signed(chunk, compressed)) + compressed
+        return CLEANED + self._keypair.sign(self._signed(chunk.digest, compressed)) + compressed
 
     def replacements(self, folder: Path) -> Iterator[tuple[str, bytes | None]]:
         """The name of each file of the text that must not be sent, and what may be sent in its place."""
@@ -75,8 +75,15 @@ class ChunkCleaner:
 
     def is_forged(self, chunk: TextChunk, sent: bytes) -> bool:
         """Whether this is a cleaned copy that the run's owner has not signed."""
-        signature, compressed = split_cleaned(sent)
-        return bool(signature) and not (self._owner and verify(self._owner, self._signed(chunk, compressed), signature))
+        return sent.startswith(CLEANED) and not self._is_signed(chunk.digest, sent)
 
-    def _signed(self, chunk: TextChunk, compressed: bytes) -> bytes:
-        return f"swarm cleaned chunk\0{self._run_id}\0{chunk.digest}\0".encode() + compressed
+    def is_signed_copy(self, file: Path) -> bool:
+        """Whether the file of a chunk is a cleaned copy, and not only the beginning of one."""
+        return file.exists() and self._is_signed(file.stem, file.read_bytes())
+
+    def _is_signed(self, digest: str, sent: bytes) -> bool:
+        signature, compressed = split_cleaned(sent)
+        return bool(signature and self._owner and verify(self._owner, self._signed(digest, compressed), signature))
+
+    def _signed(self, digest: str, compressed: bytes) -> bytes:
+        return f"swarm cleaned chunk\0{self._run_id}\0{digest}\0".encode() + compressed

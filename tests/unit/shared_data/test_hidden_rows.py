@@ -113,8 +113,12 @@ def test_cleaned_chunks_replace_originals_through_a_mailbox_and_never_the_revers
         return text_changes(own.folder, cleaner, SimpleNamespace(group=lambda name: in_box(other)))
 
     assert changes(store, member).uploads.keys() == changes(store, member).outdated == {f"text/{n}" for n in cleaned}
-    assert {path.name for path in chunks_to_collect(member, in_box(store), 0)} <= cleaned
-    assert {path.name for path in chunks_to_collect(member, in_box(store), 10**6)} == cleaned != set()
-    assert changes(member, store) == ({}, set(), True) and not chunks_to_collect(store, in_box(member), 10**6)
+    assert {path.name for path in chunks_to_collect(member, cleaner, in_box(store), 0)} <= cleaned
+    assert {path.name for path in chunks_to_collect(member, cleaner, in_box(store), 10**6)} == cleaned != set()
+    assert changes(member, store) == ({}, set(), True) and not chunks_to_collect(store, cleaner, in_box(member), 10**6)
+    interrupted = member.folder / min(cleaned)
+    interrupted.write_bytes((store.folder / interrupted.name).read_bytes()[:100])
+    assert not changes(member, store).uploads
+    assert interrupted in chunks_to_collect(member, cleaner, in_box(store), 10**6)
     member.shrink(0)
     assert not changes(member, store).has_all
