@@ -230,7 +230,9 @@ def test_an_unspent_invitation_admits_a_newcomer_through_the_mailbox(stored):
     assert first_loss(cy) < said["last_loss"] + LOSS_NOISE
     cy.stop()
     assert cy.first("ready")["run_id"] == said["run_id"]
-    assert credit_of(folder, "cy").items() > said["checkpoint"]["0"]["credit"].items()
+    credit = credit_of(folder, "cy")
+    assert credit.items() > credit_of(folder, "ada").items()
+    assert all(credit[peer_id] >= tokens for peer_id, tokens in said["checkpoint"]["0"]["credit"].items())
 
 
 def test_a_newcomer_gets_the_added_text_from_the_mailbox_and_waits_for_the_text_of_a_member(stored):

@@ -12,7 +12,7 @@ import pytest
 
 from swarm.cli import evaluate, export, invite, remove
 from swarm.cli import run as run_command
-from swarm.data.shared.chunk_store import split_cleaned
+from swarm.data.shared.chunk_store import ChunkStore, split_cleaned
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.errors import NotAdmitted, PeerRefused
 from swarm.mailbox import base_files, run_mailbox
@@ -21,10 +21,13 @@ from swarm.mailbox.deposit import deposit_work, reason_to_rejoin
 from swarm.mailbox.owner_mailbox import OwnerMailbox
 from swarm.mailbox.store import MailboxStore
 from swarm.peer.invitations.invitation import invite_line
+from swarm.store.inputs import text_folder
 from tests.full_disk import FullDisk
 from tests.swarm.network_support import LOOPBACK, Nets
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
+from tests.unit.data.test_late_exclusions import MARKS, SECRET, hidden_sheet
 from tests.unit.inference.support import adapted
+from tests.unit.shared_data.test_hidden_rows import trained as trained_text
 
 WAIT_S = 120.0
 TOTAL_TOKENS = 80_000
@@ -196,13 +199,24 @@ def test_the_owner_replaces_a_chunk_with_a_token_that_an_earlier_release_has_dep
     record.unlink()
     os.utime(record.parent, (time.time() - 60,) * 2)
     with pytest.raises(NotAdmitted, match="has been updated"):
-        group.join("ada", **line, join_timeout_s=1.0)
+        group.join("too early", **line, join_timeout_s=1.0)
     with OwnerMailbox.open(group.owner.home, group.owner.participant.run, print):  # a look is enough
         assert has_token(group.owner)
     ada = group.join("ada", **line)
     ada.participant.start_averaging()
     train(ada)
     assert not has_token(ada)
+
+
+@pytest.mark.nightly
+def test_a_newcomer_to_a_stored_run_gets_no_hidden_rows_to_train_on(friends, tmp_path):
+    group = friends(changes={"data": {"files": [str(hidden_sheet(tmp_path)[0])], "ignored_marks": MARKS}})
+    line, run = group.invitation(), group.owner.participant.run
+    assert deposit_work(group.owner.participant)
+    group.owner.close()
+    ada = group.join("ada", **line)
+    text = trained_text(ChunkStore.open(text_folder(ada.home.run_store(run.run_id), run), run.text_digest))
+    assert "Open" in text and SECRET not in text
 
 
 @pytest.mark.nightly

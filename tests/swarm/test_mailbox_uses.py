@@ -6,12 +6,15 @@ import time
 import pytest
 
 from swarm.errors import PeerRefused
+from swarm.home.run_store import RunStore
 from swarm.mailbox import invitation_uses
 from swarm.mailbox.client import MailboxClient
 from swarm.mailbox.invitation_uses import AWAITS_OWNER, InvitationUses
+from swarm.mailbox.owner_mailbox import _invite_deputy
 from swarm.mailbox.store import MailboxStore
 from swarm.network.access.tickets import Ticket, encode
 from tests.swarm.network_support import LOOPBACK, key, key_of
+from tests.unit.cli.test_add_text import Owner
 
 NOW = int(time.time())
 OWNER = Ticket(run_id="diary-0123456789ab", owner=key_of("owner"))
@@ -70,6 +73,12 @@ def test_of_two_earlier_holders_the_first_keeps_her_access():
     assert admitted(uses, eve) == [True]
     uses.add({key_of("eve"): key_of("first")}, eve, NOW)
     assert admitted(uses, ada, eve) == [True, False]
+
+
+def test_a_command_of_the_owner_is_admitted_to_a_box_that_awaits_the_owner(tmp_path):
+    owner = Owner(tmp_path)
+    deputy = _invite_deputy(owner.run, RunStore(owner.folder), owner.key)
+    assert admitted(InvitationUses.load(b"", NOW - 60), deputy) == [True]
 
 
 def test_a_member_tells_of_a_use():
