@@ -14,6 +14,7 @@ from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.commits.model_rank import ModelRank
 from swarm.averaging.context import RoundContext
+from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round.protocol import FragmentRounds
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.state import outer_step
@@ -95,6 +96,7 @@ class FragmentAverager:
             on_applied=partial(on_applied, self),
         )
         self.rounds = FragmentRounds(context, self.applier, holdings)
+        self.progress = HolderProgress(tokens_per_round=averaging.tokens_per_round)
         self.roster_watch = RosterWatch(context, self.applier)
         self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.saved)
         self.donor.resume(index)

@@ -1,8 +1,8 @@
-"""Finds the rounds that are due, opens them as decisions/opening.py decides, and chooses whom to invite.
+"""Finds the rounds that are due, and opens them as decisions/opening.py decides. invitees.py chooses their members.
 
 A round of a fragment is due when its holders have trained enough tokens, or have waited long enough, or when one of
-them leaves. Statuses report each holder's version and pending tokens. Only holders are invited. If the fragment has a
-roster, only its peers and some guests are, and a pause follows each commit.
+them leaves. Statuses report each holder's version and pending tokens. If the fragment has a roster, a pause follows
+each commit.
 """
 
 import asyncio
@@ -23,10 +23,9 @@ from swarm.averaging.follow import CommitFollower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.gate import Reason
 from swarm.averaging.held import HeldFragments
+from swarm.averaging.invitees import Invitees
 from swarm.averaging.lead import OVERDUE_TEXT, LeadLimit
 from swarm.averaging.methods import method_of
-from swarm.averaging.progress import HolderProgress
-from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy
 from swarm.averaging.status_waits import StatusWaits
@@ -64,7 +63,6 @@ class _DueRound(NamedTuple):
 class _Schedule:
     """What the scheduler keeps of one fragment. Times are those of the event loop."""
 
-    progress: HolderProgress
     lead: LeadLimit
     last_commit_at: float
     due_since: float | None = None
@@ -94,6 +92,7 @@ class RoundScheduler:
         self._follower = follower
         self._standby = standby
         self._waits = waits
+        self.invitees = Invitees(context, fragments, follower)
         self._lockstep = context.run.averaging.method.is_lockstep
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
         self._woke_at = -math.inf
@@ -149,7 +148,7 @@ class RoundScheduler:
         schedule = self._schedule(fragment)
         schedule.last_commit_at = now
         schedule.due_since = None
-        schedule.progress.deduct_contributions(commit, fragment.ledger.state.digest, now=now)
+        fragment.progress.deduct_contributions(commit, fragment.ledger.state.digest, now=now)
         self._context.queue.requeue(fragment.index, began_at=now - fragment.rounds.last_round_s)
         proposal = commit.proposal
         has_passed = fragment.rounds.member.uplinks.passed_version == proposal.version
@@ -160,7 +159,7 @@ class RoundScheduler:
     def trained_tokens(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> int:
         """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
         state = fragment.ledger.state
-        progress = self._schedule(fragment).progress
+        progress = fragment.progress
         pending = self._pending(fragment, progress.peers_at(state.digest, statuses), asyncio.get_running_loop().time())
         return state.tokens + int(method_of(fragment.applier.run).pace.pending_progress(pending))
 
@@ -169,54 +168,9 @@ class RoundScheduler:
         openers = set()
         statuses = self._context.directory.alive()
         for fragment in [fragment for fragment in self._fragments.values() if fragment.lifecycle.takes_part]:
-            peers, _ = self.holders(fragment, statuses)
-            openers.add(self._opening_order(fragment, self._leaders(peers, statuses))[0])
+            peers, _ = self.invitees.holders(fragment, statuses)
+            openers.add(self.invitees.opening_order(fragment, self.invitees.leaders(peers, statuses))[0])
         return openers
-
-    def holders(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> tuple[list[str], list[str]]:
-        """Live peers that hold a fragment: (at this peer's version, at another one).
-
-        A leaving peer counts while it has pending tokens. If this peer is leaving too it always counts: two peers that
-        stop training at the same moment do not know of each other's drift, and each would commit the next version
-        alone.
-
-        Those at another version are invited as well. A peer that is behind catches up at that moment; where rounds are
-        quicker than heartbeats, it would otherwise never do. A peer that is ahead stops a round that would fork the
-        history. Peers whose work was wrong are not invited."""
-        index = fragment.index
-        reputation = self._context.reputation
-        alive = [
-            peer_id
-            for peer_id, status in statuses.items()
-            if status.tip(index) is not None
-            and not status.is_dormant
-            and not reputation.is_caught(peer_id)
-            and (not status.leaving or self._fragments.is_leaving or status.pending[index : index + 1] > [0])
-        ]
-        state = fragment.ledger.state
-        if self._follows_roster(fragment, statuses):
-            invited = admission.invitees(self._context, state, alive, statuses)
-            alive = [peer_id for peer_id in alive if peer_id in invited]
-        level = self._schedule(fragment).progress.peers_at(state.digest, alive)
-        others = [p for p in alive if p not in level and not self._follower.is_excluded(fragment, p)]
-        return level, [p for p in others if self._is_worth_inviting(fragment, statuses[p], level)]
-
-    def _is_worth_inviting(self, fragment: FragmentAverager, status: Status, level: list[str]) -> bool:
-        """Return whether to invite a holder that lacks this peer's state. `level` are those that have it."""
-        state = fragment.ledger.state
-        tip = status.held()[fragment.index]
-        if (tip.version, tip.tokens) == (state.version, state.tokens):
-            # The same commit has given it another digest. It must repair itself, and has no veto against a majority.
-            return not level or not fragment.applier.voters.accept(state, [self._me, *level])
-        # It could not fetch several results in time, and those of this round would be sent to it in vain.
-        return not (self._context.queue.is_line_limited and tip.version < state.version - 1)
-
-    def _follows_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
-        """False if the fragment has no roster, or if its whole committee is gone and the survivors continue without it
-        (I5)."""
-        roster = fragment.ledger.state.control.roster
-        committee = roster.committee if roster is not None else []
-        return self._me in committee or bool(admission.awake(committee, statuses))
 
     @property
     def _me(self) -> str:
@@ -225,12 +179,11 @@ class RoundScheduler:
     def _schedule(self, fragment: FragmentAverager) -> _Schedule:
         schedule = self._schedules.get(fragment)
         if schedule is None:
-            progress = HolderProgress(tokens_per_round=self._context.run.averaging.tokens_per_round)
             now = asyncio.get_running_loop().time()
             # all fragments share the line, and a peer sends both contributions and results
             num_bytes = 2 * len(self._fragments) * fragment.rounds.opener.deadlines.contribution_bytes
             lead = LeadLimit(policy.deadline_s([], bytes_each=num_bytes), now)
-            schedule = self._schedules[fragment] = _Schedule(progress, lead, now)
+            schedule = self._schedules[fragment] = _Schedule(lead, now)
         return schedule
 
     def _is_too_far_ahead(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
@@ -244,14 +197,14 @@ class RoundScheduler:
         if not lead.is_exceeded(rounds, now):
             return False
         # a pause before the round is due would never end
-        holders, others = self.holders(fragment, statuses)
+        holders, others = self.invitees.holders(fragment, statuses)
         return bool(holders or others) and self._due_by_tokens(fragment, holders, others, now) is not None
 
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
         if not len(status.tips) == len(status.pending) == self._context.run.fragments:
             return
         tip = status.tips[fragment.index]
-        progress = self._schedule(fragment).progress
+        progress = fragment.progress
         if tip is None:
             progress.forget(peer_id)
             spare = status.spare(fragment.index)
@@ -270,23 +223,6 @@ class RoundScheduler:
         )
         if not self._standby.is_dormant() and fragment.roster_watch.is_worth_following(status, tip, now):
             self._follower.on_tip(fragment, peer_id, tip)
-
-    def _leaders(self, holders: list[str], statuses: Mapping[str, Status]) -> list[str]:
-        """Return the peers, including this one, that all others can reach and that may therefore open rounds and reduce
-        parts."""
-        directory = self._context.directory
-        reaches = {self._me: directory.reach} | {peer_id: statuses[peer_id].reach for peer_id in holders}
-        return policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
-
-    def _opening_order(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
-        """Return the order in which these peers may open the next round. Known contributors come first, so that many
-        idle strangers cannot delay a round. Among them, stragglers come last."""
-        order = admission.opener_order(fragment.ledger.state, leaders)
-        stragglers = fragment.rounds.member.stragglers.among(leaders)
-        order.sort(key=lambda peer_id: peer_id in stragglers)
-        if fragment.ledger.state.control.roster is None:
-            order.sort(key=lambda peer_id: not fragment.applier.known.may_lead(peer_id))  # stable: by rank among each
-        return order
 
     def _discard_surplus(self, fragment: FragmentAverager) -> None:
         """A final fragment is still trained until the others are final too. Its working weights return to the global
@@ -314,10 +250,10 @@ class RoundScheduler:
             return
         if schedule.due_since is None:
             schedule.due_since = now
-        leaders = self._leaders(due.holders, statuses)
+        leaders = self.invitees.leaders(due.holders, statuses)
         view = OpeningView(
             due_s=now - schedule.due_since,
-            place=self._opening_order(fragment, leaders).index(self._me) if self._me in leaders else None,
+            place=self.invitees.opening_order(fragment, leaders).index(self._me) if self._me in leaders else None,
             is_queued=is_queued,
             crowd_factor=crowd_factor,
             usual_round_s=statistics.median(schedule.recent_round_s or [1.0]),
@@ -338,7 +274,7 @@ class RoundScheduler:
         self._context.spawn(self._open(fragment, due, [p for p in leaders if p == self._me or p in able]))
 
     def _due_round(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> _DueRound | None:
-        holders, others = self.holders(fragment, statuses)
+        holders, others = self.invitees.holders(fragment, statuses)
         is_reconnecting = not holders and now - self._woke_at < RECONNECT_S and not self._is_ending(fragment)
         if is_reconnecting or not self._may_open(fragment, statuses, now):
             return None
@@ -396,7 +332,7 @@ class RoundScheduler:
         rounds."""
         if not self._context.queue.is_line_limited or self._is_ending(fragment):
             return False
-        if self._schedule(fragment).progress.any_leaving(statuses):
+        if fragment.progress.any_leaving(statuses):
             return False
         total = fragment.applier.run.train.total_tokens
         trained = self.trained_tokens(fragment, statuses)
@@ -428,7 +364,7 @@ class RoundScheduler:
         is_over = state.control.changes.is_stopped or state.tokens >= fragment.applier.run.train.total_tokens
         if now - self._schedule(fragment).last_commit_at < fragment.rounds.rest_s() and not is_over:
             return False
-        if self._follows_roster(fragment, statuses):
+        if self.invitees.follows_roster(fragment, statuses):
             return self._me in state.control.roster.committee
         return self._standby.duty == "training"
 
@@ -499,7 +435,7 @@ class RoundScheduler:
 
     def _pending(self, fragment: FragmentAverager, holders: list[str], now: float) -> list[float]:
         """Return the uncommitted tokens of this peer, and by estimate of each other holder."""
-        return [fragment.ledger.pending_tokens, *self._schedule(fragment).progress.pending(holders, now=now).values()]
+        return [fragment.ledger.pending_tokens, *fragment.progress.pending(holders, now=now).values()]
 
     def _cannot_wait(self, fragment: FragmentAverager, holders: list[str], now: float) -> bool:
         """Return whether the round is overdue, or a peer with tokens is leaving."""
@@ -513,7 +449,7 @@ class RoundScheduler:
         if not holders and waited_s < self._context.states.shortest_lone_round_s:
             is_overdue = False
         i_leave = self._is_ending(fragment) and fragment.ledger.pending_tokens > 0
-        return is_overdue or i_leave or schedule.progress.any_leaving(holders)
+        return is_overdue or i_leave or fragment.progress.any_leaving(holders)
 
     def _is_ending(self, fragment: FragmentAverager) -> bool:
         """Return whether this peer has stopped training the fragment."""
@@ -522,7 +458,7 @@ class RoundScheduler:
     def _would_outrun_latecomer(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         if not self._follower.delays_lone_round(fragment, len(self._fragments)) or self._is_ending(fragment):
             return False
-        holders, _ = self.holders(fragment, statuses)
+        holders, _ = self.invitees.holders(fragment, statuses)
         return not holders and self._context.amendments.next_for(fragment.ledger.state) is None
 
     def _waits_for_reunion(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
@@ -544,38 +480,13 @@ class RoundScheduler:
             None in status.tips for status in self._context.directory.alive().values()
         )
 
-    def _select_members(self, fragment: FragmentAverager, holders: list[str]) -> list[str]:
-        """All holders if the round has room. Otherwise the voters, further recent contributors, and some others. The
-        opener takes one of the places for recent contributors."""
-        version = fragment.ledger.state.version + 1
-        most = policy.MAX_MEMBERS - 1
-        voters: list[str] = []
-        if (roster := fragment.ledger.state.control.roster) is not None:
-            voters = [p for p in roster.peers if p in holders][:most]
-        elif len(holders) > most:
-            committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])
-            voters = [p for p in committee if p != self._me][:most]
-        known = [p for p in holders if p not in voters and p in fragment.applier.known]
-        others = [p for p in holders if p not in voters and p not in known]
-        first = [p for p in holders if self._schedule(fragment).progress.any_leaving([p])]
-        chosen = voters + policy.select_members(
-            known,
-            first=first,
-            fragment=fragment.index,
-            version=version,
-            most=max(0, max(policy.known_places() - 1, most - len(others)) - len(voters)),
-        )
-        return chosen + policy.select_members(
-            others, first=first, fragment=fragment.index, version=version, most=most - len(chosen)
-        )
-
     async def _open(self, fragment: FragmentAverager, due: _DueRound, reducers: list[str]) -> None:
         schedule = self._schedule(fragment)
         began = asyncio.get_running_loop().time()
         members = [*due.holders, *due.others]
         commit = None
         try:
-            invited = self._select_members(fragment, members)
+            invited = self.invitees.select_members(fragment, members)
             invited_reducers = [p for p in reducers if p == self._me or p in invited]
             commit = await fragment.rounds.opener.open(
                 invited, invited_reducers, at_least=due.min_tokens, crowded=len(invited) < len(members)

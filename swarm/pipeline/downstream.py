@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 OnAnswer = Callable[[str, MicrobatchRequest, bytes, MicrobatchAnswer, bytes], None]
-"""(peer id, request, its body, answer, its body)."""
+"""It gets the id of the peer that has answered, the request and its body, and the answer and its body."""
 
 
 class PeerTransport(Protocol):

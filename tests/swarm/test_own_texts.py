@@ -117,7 +117,7 @@ def test_a_friend_who_is_online_but_takes_no_steps_is_named_and_the_wait_has_a_l
             peer.participant.start_training()
         balance = owner.participant.text_balance
         with monkeypatch.context() as stuck:
-            stuck.setattr(ada.participant.averager, "claim_step", lambda: False)
+            stuck.setattr(ada.participant.averager.gate, "may_read", lambda: False)
             wait(lambda: balance.overdue(1.0), "the end of the wait")
             assert "waits for ada" in warnings(owner) and "is online" in warnings(owner)
         wait(lambda: balance.overdue(0.0) is None, "further steps")

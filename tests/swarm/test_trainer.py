@@ -6,12 +6,12 @@ from collections import defaultdict
 
 import pytest
 
-from swarm.averaging.averager import Averager
 from swarm.events import Round, Warning
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.train.memory.mode_selector import MemoryModeSelector
 from swarm.train.optim import step_size
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from swarm.train.schedule import TrainingSchedule
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 WHOLE = ["0:2"]
@@ -54,7 +54,7 @@ def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_
     monkeypatch.setattr(step_size, "fewest_step_rows", lambda run, width: 1)
     monkeypatch.setattr(step_size, "SLOW_STEP_S", 0.0)
     monkeypatch.setattr("swarm.train.fast_paths.FEWEST_PARAMETERS", 0)
-    monkeypatch.setattr(Averager, "learning_rate", lambda self: 0.01)
+    monkeypatch.setattr(TrainingSchedule, "learning_rate", lambda self: 0.01)
     monkeypatch.setattr(FragmentOptimizer, "step", lambda self, rate: rates[self].append(rate))
     monkeypatch.setattr(CompileTrials, "try_if_due", lambda self, *_, **__: compiling.add(self))
     with peers_in_process() as make:

@@ -275,7 +275,7 @@ def test_others_hear_at_once_who_holds_what(make_run: MakeRun, keys: list[Keypai
         await remove(peers[0], 0)
         await asyncio.sleep(2 * world.delay_s)
         assert set(peers[1].alive()[peers[0].id].held()) == {1}
-        level, others = peers[1].averager._scheduler.holders(fragment_of(peers[1], 0), peers[1].alive())
+        level, others = peers[1].averager._scheduler.invitees.holders(fragment_of(peers[1], 0), peers[1].alive())
         assert peers[0].id not in [*level, *others], "it is invited no more"
 
     play(scenario())

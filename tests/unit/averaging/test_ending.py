@@ -22,7 +22,7 @@ def test_averager_stops_at_the_moment_when_its_spare_keeper_gets_a_result(make_r
         stopping = asyncio.create_task(averager.stop())
         results.put(b"result")
         await asyncio.wait([stopping], timeout=0.5)
-        assert stopping.done() and averager._keeping_spares.cancelled()
+        assert stopping.done() and averager._spare_keeper._polling.cancelled()
 
     play(scenario())
 

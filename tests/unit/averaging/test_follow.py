@@ -183,12 +183,12 @@ def test_peer_that_withholds_its_claimed_version_is_excluded_for_a_while(run_sce
         me.hear(liar.id, status.model_copy(update={"tips": [claimed]}))
         await me.averager._follower.follow_or_exclude(held(me), liar.id)
         assert me.tip[0] == 0
-        level, others = me.averager._scheduler.holders(held(me), me.alive())
+        level, others = me.averager._scheduler.invitees.holders(held(me), me.alive())
         assert liar.id not in level and liar.id not in others
         assert {peer.id for peer in peers[2:]} <= {*level, *others}
         await asyncio.sleep(DISTRUST_S + 0.1)
         meet([me, *peers[2:]])
-        _, others = me.averager._scheduler.holders(held(me), {**me.alive(), liar.id: status})
+        _, others = me.averager._scheduler.invitees.holders(held(me), {**me.alive(), liar.id: status})
         assert liar.id in others, "it is asked again later: it may have had a bad moment"
 
     run_scenario(scenario)

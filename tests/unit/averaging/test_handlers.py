@@ -225,7 +225,7 @@ def test_a_status_of_another_number_of_fragments_says_nothing(
         fragment, other = fragment_of(peers[0], 0), peers[1]
         tips = ([tip_in(other, 0)] * 4)[:length]
         status = other.status().model_copy(update={"tips": tips, "pending": [10**6] * length})
-        progress = peers[0].averager._scheduler._schedule(fragment).progress
+        progress = fragment.progress
         progress.forget(other.id)
         peers[0].averager._on_status(other.id, status)
         assert progress.pending([other.id], now=0.0) == {}

@@ -38,7 +38,7 @@ def exchange_statuses(peers: list[Peer]) -> None:
 
 
 def invited_by(opener: Peer) -> list[str]:
-    return opener.averager._scheduler._select_members(opener.averager._fragments[0], list(opener.heard))
+    return opener.averager._scheduler.invitees.select_members(opener.averager._fragments[0], list(opener.heard))
 
 
 def test_recent_contributors_leave_a_place_for_others(make_run, monkeypatch) -> None:
@@ -60,7 +60,7 @@ def test_in_a_crowd_an_opener_that_fails_at_once_waits_in_line_again(make_run, m
         peers[0].learn(10**6)
         exchange_statuses(peers)
         scheduler, fragment = peers[0].averager._scheduler, peers[0].averager._fragments[0]
-        monkeypatch.setattr(scheduler, "_opening_order", lambda *_: [peers[1].id, peers[0].id])
+        monkeypatch.setattr(scheduler.invitees, "opening_order", lambda *_: [peers[1].id, peers[0].id])
         monkeypatch.setattr(fragment.rounds.opener, "open", failing := AsyncMock(return_value=None))
         for _ in range(50):
             exchange_statuses(peers)
@@ -99,7 +99,7 @@ async def one_round(peers: list[Peer]) -> Commit | None:
     exchange_statuses(peers)
     beating, averager = asyncio.ensure_future(beat()), peers[0].averager
     opener = peers[0].world.peers[
-        averager._scheduler._opening_order(averager._fragments[0], [peer.id for peer in peers])[0]
+        averager._scheduler.invitees.opening_order(averager._fragments[0], [peer.id for peer in peers])[0]
     ]
     invited = invited_by(opener)
     commit = await opener.averager._fragments[0].rounds.opener.open(

@@ -127,7 +127,7 @@ def test_an_older_copy_neither_delays_a_move_nor_costs_a_round(is_known, has_own
             stage.averager._spare_keeper._wanted = lambda: asyncio.sleep(0, [])
             stage.averager.spares._store._copies.clear()
             if is_known:
-                stage.averager._keeping_spares.cancel()
+                stage.averager._spare_keeper._polling.cancel()
         if is_known:
             mover.averager.context.colleagues.add([middle.id, other.id])
         await asyncio.sleep(6)

@@ -81,7 +81,7 @@ def test_a_second_contribution_to_the_same_proposal(monkeypatch: pytest.MonkeyPa
 
     async def later(self: Member, proposal: RoundProposal) -> None:
         await asyncio.sleep(0.5)
-        if self._is_current(proposal.id):
+        if self._attendance.joined(proposal.id):
             ledger = self._applier.ledger
             await self._context.at_boundary(lambda: ledger.contribute(proposal.id, proposal.version))
 
