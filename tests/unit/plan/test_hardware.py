@@ -70,5 +70,7 @@ def test_an_unknown_gpu_names_those_that_are_known() -> None:
     ],
 )
 def test_impossible_figures_are_refused(wrong: dict[str, float]) -> None:
-    with pytest.raises(ConfigError, match=f"--{next(iter(wrong))}"):
+    options = {"flops": "--flops", "utilization": "--utilisation", "watts": "--watts"}
+    [key] = wrong
+    with pytest.raises(ConfigError, match=options[key]):
         hardware_spec("rtx-3060", gpu_bytes=0, **wrong)
