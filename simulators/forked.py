@@ -17,7 +17,7 @@ from multiprocessing import forkserver, get_context
 from multiprocessing.connection import Connection
 from typing import Any
 
-from swarm.peer.supervision.restart import PRELOADED_MODULES
+from swarm.peer.supervision.restart import preloaded_modules
 
 _TINY_MODEL_MODULES = [f"transformers.models.{name}.modeling_{name}" for name in ("auto", "gptj", "llama")]
 _LATE_MODULES = [
@@ -28,7 +28,7 @@ _LATE_MODULES = [
     "wakepy",
 ]
 """A peer imports them only when it needs them"""
-LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES, *_LATE_MODULES]
+LOADED = ["swarm.peer.process", *preloaded_modules(), *_TINY_MODEL_MODULES, *_LATE_MODULES]
 
 _context = get_context("forkserver")
 _context.set_forkserver_preload(LOADED)

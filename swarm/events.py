@@ -321,3 +321,7 @@ class Bus:
         with self._lock:
             for listener in self._listeners:
                 listener(event)
+
+    def warn(self, text: str) -> None:
+        """Emit a warning that has no topic, and is never withdrawn."""
+        self.emit(Warning(text))

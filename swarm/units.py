@@ -85,6 +85,11 @@ def format_count(count: float) -> str:
     return _scale(count, ["", "k", "M", "B", "T"], space="")
 
 
+def format_number_of(number: int, noun: str) -> str:
+    """Format a number with its noun, as in "1 peer" and "2 peers"."""
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
 def format_ratio(ratio: float) -> str:
     """Format a ratio. 2.96 -> "3", 0.254 -> "0.25", 1432.1 -> "1,432"."""
     return f"{ratio:,.0f}" if ratio >= 10 else f"{float(f'{ratio:.2g}'):f}".rstrip("0").rstrip(".")

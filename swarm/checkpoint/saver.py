@@ -2,8 +2,8 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.contribution import OpenContribution
@@ -16,25 +16,30 @@ from swarm.home.run_store import RunStore
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 
 
+class ReadText(Protocol):
+    def position(self) -> dict[str, Any]:
+        """Return where the peer is in this text."""
+
+
 class Saver:
     """Writes a peer's checkpoints, and its drift and optimizer at a stop. Any thread may call any method. Each raises
     as `Autosave.write` does if its checkpoint was not written.
 
-    `position()`: where this peer is in its text. A `sync` run has no `paused` state."""
+    A `sync` run has no `paused` state, and a training script has no `text`."""
 
     def __init__(
         self,
         store: RunStore,
-        position: Callable[[], dict[str, Any]],
         autosave: Autosave,
         paused: PausedState | None = None,
+        text: ReadText | None = None,
     ) -> None:
         self.autosave = autosave
         self.paused = paused
         self.is_saved = False
         """Whether training has stopped, and the end of this process would lose nothing"""
         self._store = store
-        self._position = position
+        self._text = text
         self._lock = threading.Lock()
         self._has_warned = False
         self._position_saved_for: list[str] = []
@@ -76,6 +81,9 @@ class Saver:
                     self.is_saved = True
                 except HomeError as error:
                     self._warn(averager, error)
+
+    def _position(self) -> dict[str, Any]:
+        return {} if self._text is None else self._text.position()
 
     def _write_checkpoint(self, averager: Averager, *, is_regular: bool = False) -> None:
         if self.paused is None or not self.paused.is_stored:

@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
-from swarm.config import PeerConfig, RunConfig
+from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, SwarmError
-from swarm.events import Check, Event, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.groups.board import MAX_CARDS, Board, Roll
 from swarm.groups.board_client import board_maddrs, by_peer, post_letters
 from swarm.groups.letter_poller import POLL_S
@@ -26,10 +26,10 @@ from swarm.network.wire.records import PeerIdText, Strict
 from swarm.peer.invitations.access_file import save_changes
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.invitations.inviting import needs_own_text
-from swarm.peer.participant_views import StateHolder
-from swarm.peer.result.delivery import DeliveryObjectSource, collect_earlier_runs
-from swarm.store.objects import DELIVERY
+from swarm.peer.result.delivery import collect_earlier_runs
 from swarm.units import DURATIONS, printable
+lazy from swarm.peer.join.arrive import SwarmConnection
+lazy from swarm.peer.participant import BaseParticipant
 
 ANNOUNCE_S, LAST_POST_S = 2.0, 3.0
 RUN_TICKET_S = 3650 * DURATIONS["d"]
@@ -46,30 +46,24 @@ def invited_members(store: RunStore) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable[[Event], None]) -> Iterator[None]:
-    """Announce the peer's run to its group and collect earlier results, or deliver them if another peer owns it."""
-    run = peer.run
-    network = peer.network
-    marker = peer.entry.store.no_group
-    if run.access is None or run.access.owner != network.peer_id:
-        object_source = DeliveryObjectSource(
-            home, peer.write_checkpoint, lambda: held.states() if (held := peer.averager) else []
-        )
-        peer.entry.server.share(DELIVERY, object_source)
-        yield
-        return
-    if config.no_group:
+def announcing(owner: BaseParticipant) -> Iterator[None]:
+    """Announce the owner's run to its group, and collect the results of its earlier runs from the members."""
+    run = owner.run
+    network = owner.network
+    home = owner.home
+    marker = owner.entry.store.no_group
+    if owner.config.no_group:
         marker.write(b"")
-    announcer = Announcer(network, home, run, peer.entry.connection.join_maddrs, emit, is_offered=not marker.exists())
+    announcer = Announcer(network, home, run, owner.entry.connection, owner.bus, is_offered=not marker.exists())
     task = network.submit(announcer.run_forever())
-    collecting = network.submit(collect_earlier_runs(network, home, run, emit, OwnedGroup(home.path).removed))
+    collecting = network.submit(collect_earlier_runs(network, home, run, owner.bus.emit, OwnedGroup(home.path).removed))
     try:
         yield
     finally:
         collecting.cancel()
         task.cancel()
-        with contextlib.suppress(Exception):  # a late member then finds that the run has ended
-            network.run(announcer.close(is_complete=peer.is_complete()), timeout_s=LAST_POST_S)
+        with contextlib.suppress(Exception):  # A late member then finds that the run has ended.
+            network.run(announcer.close(is_complete=owner.is_complete()), timeout_s=LAST_POST_S)
 
 
 class Announcer:
@@ -82,13 +76,18 @@ class Announcer:
         network: Network,
         home: Home,
         run: RunConfig,
-        join_maddrs: Callable[[], list[str]],
-        emit: Callable[[Event], None],
+        connection: SwarmConnection,
+        bus: Bus,
         *,
         is_offered: bool = True,
     ) -> None:
-        self._network, self._home, self._run, self._join_maddrs, self._emit = network, home, run, join_maddrs, emit
-        self._is_offered, self._group = is_offered, OwnedGroup(home.path)
+        self._network = network
+        self._home = home
+        self._run = run
+        self._connection = connection
+        self._bus = bus
+        self._is_offered = is_offered
+        self._group = OwnedGroup(home.path)
         self._board = Board(only_owner=network.peer_id)
         self._store = home.run_store(run.run_id)
         self._ticket = encode(Ticket(run_id=GROUP_ID, owner=network.peer_id))
@@ -120,11 +119,11 @@ class Announcer:
         if not self._is_offered:
             return
         if self._endpoint is None:
-            self._endpoint = await self._network.serve_board(self._board)
+            self._endpoint = await self._board.start(self._network)
             install_dial_chain(self._endpoint, self._network.relayed_links)
-            self._emit(Check("group", "this run is announced to your group; swarm group lists its members", 0.0))
+            self._bus.emit(Check("group", "this run is announced to your group; swarm group lists its members", 0.0))
             if needs_own_text(self._run):
-                self._emit(Warning("this run does not share its text, so only members who gave --data take part"))
+                self._bus.emit(Warning("this run does not share its text, so only members who gave --data take part"))
         self._group.remember_rendezvous(self._network.rendezvous.maddrs)
         self._read_roll(self._board.post(self._network.peer_id, "", None))
         self._write_letters(has_run=True)
@@ -175,7 +174,7 @@ class Announcer:
         self._cards = dict(list(self._cards.items())[-MAX_CARDS:])
 
     def _write_letters(self, *, has_run: bool) -> None:
-        roster, removed, maddrs = self._group.roster(), self._group.removed(), self._join_maddrs()
+        roster, removed, maddrs = self._group.roster(), self._group.removed(), self._connection.join_maddrs()
         stored, drafts, refused = roster, dict[str, Letter](), dict[str, Letter]()
         cards, boards = roster.cards | self._cards, board_maddrs(maddrs, self._network.peer_id)
         for member, card in cards.items():
@@ -183,7 +182,7 @@ class Announcer:
                 refused[member] = Letter(number=0, refusal=refusal, ticket_digest=ticket_digest(card.ticket))
                 continue
             if member not in roster.cards:
-                self._emit(Check("group", f"{printable(card.name)} has joined your group", 0.0))
+                self._bus.emit(Check("group", f"{printable(card.name)} has joined your group", 0.0))
             roster = roster.model_copy(update={"cards": roster.cards | {member: card}})
         members = [member for member in cards if member not in refused]
         command = join_command(maddrs, key=self._network.membership.keys.printed)
@@ -218,4 +217,4 @@ class Announcer:
     def _report(self, topic: str, problem: str) -> None:
         if problem != self._problems.get(topic, ""):
             self._problems[topic] = problem
-            self._emit(Warning(problem or "this run is announced to your group", topic, is_over=not problem))
+            self._bus.emit(Warning(problem or "this run is announced to your group", topic, is_over=not problem))

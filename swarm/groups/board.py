@@ -18,6 +18,7 @@ from pydantic import Field
 from swarm.errors import PeerRefused
 from swarm.groups.letters import GROUP_ID, MAX_LETTER_BYTES, MAX_MEMBERS, Card
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, decode
+from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
@@ -75,6 +76,13 @@ class Board:
     def __init__(self, *, only_owner: str | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._only_owner, self._clock = only_owner, clock
         self._groups: dict[str, _PostedGroup] = {}
+
+    async def start(self, network: Network) -> Endpoint:
+        """Serve this board on an endpoint of its own, and return that. Raises NetworkError."""
+        endpoint = network.add_endpoint(GROUP_PROTOCOL)
+        self.serve(endpoint)
+        await network.start_endpoint(endpoint)
+        return endpoint
 
     def serve(self, endpoint: Endpoint) -> None:
         """Answer the board's requests on `endpoint`, which must speak `GROUP_PROTOCOL`."""

@@ -13,13 +13,13 @@ from pathlib import Path
 from swarm.config import PeerConfig
 from swarm.errors import BadMessage, HomeError, one_line
 from swarm.groups.letters import GROUP_ID, MAX_MEMBERS, Card, Serial
+from swarm.home.home import GROUP_FOLDER
 from swarm.home.run_store import RunStore
 from swarm.host.files import atomic_write
 from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import PeerIdText, Strict
 
-GROUP_FOLDER = "group"
 REMOVED_FROM_GROUP = "its owner has removed you from the group"
 
 

@@ -35,6 +35,9 @@ LONGEST_INNER_PATH = 180
 _RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
 
 
+GROUP_FOLDER = "group"
+
+
 class HomeInUse(HomeError):
     """Another peer holds the lock of the home folder."""
 
@@ -193,6 +196,11 @@ class Home:
                 self._update("name", given)
         name: str | None = self._state["name"]
         return name
+
+    @property
+    def group_folder(self) -> Path:
+        """The folder of the group that this home's user owns. It exists only if there is one."""
+        return self.path / GROUP_FOLDER
 
     def run_folder(self, run_id: str, *, make: bool = True) -> Path:
         """The folder of one run; `make` creates it. Raises HomeError if `run_id` is not a run id: it comes from the

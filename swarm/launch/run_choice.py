@@ -43,6 +43,7 @@ from swarm.model.source_config import with_file_config
 from swarm.model.weights.initial_weights import is_sliceable
 from swarm.model.weights.safetensors_reader import SafetensorsCheckpoint, check_has_safetensors
 from swarm.network.wire.keys import Keypair
+from swarm.peer.callbacks import PeerCallback
 from swarm.peer.data.long_rows import (
     describe_cut,
     example_sources,
@@ -67,7 +68,6 @@ from swarm.peer.join.run_folder import (
 )
 from swarm.peer.join.upgrade import applied_model, is_confirmed
 from swarm.peer.result.collector import is_needed_owner
-from swarm.shared_data.text_origin import prepare_shared_text
 from swarm.store.inputs import is_received, tokenizer_object
 from swarm.store.references import NOT_HELD
 from swarm.train.base_cache import BaseCache
@@ -110,6 +110,7 @@ def choose_run(
     *,
     peer_id: str,
     emit: Callable[[Event], None] = lambda event: None,
+    callbacks: Sequence[PeerCallback] = (),
 ) -> RunChoice:
     """Start a new run, or resume the one that the command means if the home folder has it. Uses no network, so that a
     bad run file fails first. Raises SwarmError."""
@@ -129,7 +130,9 @@ def choose_run(
         choice, others = _begin(draft, config, home, device, peer_id, emit)
     assert choice.run is not None
     plan, held = choice.plan, choice.held
-    run = prepare_shared_text(choice.run, home, _text_files(choice.run, config), emit)
+    run = choice.run
+    for callback in callbacks:
+        run = callback.prepare_run(run, home, _text_files(run, config), emit)
     store = home.run_store(run.run_id)
     store_extras(run, draft.weights_from, store)
     store_provenance(run, draft.weights_from, store)

@@ -1,7 +1,6 @@
 """The mailbox of a run, for the owner's commands while the owner's peer is not running that run."""
 
 import contextlib
-import hashlib
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -16,12 +15,7 @@ from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair
 from swarm.peer.invitations.access_file import load_access
 from swarm.peer.invitations.own_forwarders import named_rendezvous
-from swarm.peer.invitations.run_key import can_use_mailbox, invitation_secret, save_run_key
-
-
-def deputy_of(owner: Keypair) -> Keypair:
-    """The identity of commands while the owner's peer is in another run, since an identity has one link to a peer."""
-    return Keypair(hashlib.sha256(owner.sign(b"swarm deputy key\0")).digest())
+from swarm.peer.invitations.run_key import can_use_mailbox, deputy_of, invitation_secret, save_run_key
 
 
 @dataclass(frozen=True)

@@ -20,10 +20,7 @@ from typing import Any, Protocol
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerGone
 from swarm.events import Warning
-from swarm.groups.board import GROUP_PROTOCOL, Board
 from swarm.host.processes import interruptible_result
-from swarm.mailbox.server import MailboxServer
-from swarm.mailbox.store import MailboxStore
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
 from swarm.network.discovery import join
 from swarm.network.discovery.dht import Dht
@@ -96,7 +93,6 @@ class Network:
         self.forwarded_links: ForwardedLinks
         self.relayed_links: RelayedLinks
         self.notices: RemovalNotices
-        self.mailbox: MailboxServer
         self.has_notices = self.has_directory = False
         """Links are accepted before the run is known, and so before these two components exist"""
         self.maddrs: list[str] = []
@@ -187,33 +183,29 @@ class Network:
         self.maddrs = with_usable_addresses(visible, self._listen)
         return answered
 
-    async def start_as_rendezvous(
-        self,
-        *,
-        folder: Path,
-        listen: list[str],
-        announce: list[str],
-        mailbox: MailboxStore | None = None,
-        mailbox_owners: Sequence[str] = (),
-    ) -> None:
-        """Start as a peer that connects the peers of any run, and joins none (nat/rendezvous.py). `mailbox_owners`: see
-        `MailboxServer`. Raises NetworkError."""
+    async def start_as_rendezvous(self, *, folder: Path, listen: list[str], announce: list[str]) -> None:
+        """Start as a peer that connects the peers of any run, and joins none (nat/rendezvous.py).
+
+        Register further services with `endpoint` afterwards, and then call `accept_links`. Raises NetworkError."""
         daemon = await self._start_daemon(folder, listen, announce, share_contacts=False)
         self.endpoint = self._own(self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given))
         serve_pings(self.endpoint)
-        if mailbox is not None:
-            self.mailbox = MailboxServer(self.endpoint, mailbox, owners=mailbox_owners)
-        await self.serve_board(Board())
         self.hole_puncher = self._own(HolePuncher(self.endpoint, inside=None, willing=True))
-        self.maddrs = with_usable_addresses(await self._serve(daemon, capacity=RENDEZVOUS_CAPACITY), self._listen)
 
-    async def serve_board(self, board: Board) -> Endpoint:
-        """Serve the protocol of groups, outside the run. Raises NetworkError."""
+    async def accept_links(self) -> None:
+        """Begin to serve as a rendezvous peer. Raises NetworkError."""
         assert self._daemon is not None
-        endpoint = self._own(self._make_endpoint(self._daemon, GROUP_PROTOCOL, Membership(), _as_given))
-        board.serve(endpoint)
+        visible = await self._serve(self._daemon, capacity=RENDEZVOUS_CAPACITY)
+        self.maddrs = with_usable_addresses(visible, self._listen)
+
+    def add_endpoint(self, protocol: str) -> Endpoint:
+        """Create an endpoint for a protocol outside the run. Register its handlers, and then call `start_endpoint`."""
+        assert self._daemon is not None
+        return self._own(self._make_endpoint(self._daemon, protocol, Membership(), _as_given))
+
+    async def start_endpoint(self, endpoint: Endpoint) -> None:
+        """Let an added endpoint accept links. Raises NetworkError."""
         await _ask_daemon(endpoint.start())
-        return endpoint
 
     def _own[P: _Stoppable](self, part: P) -> P:
         self._parts.append(part)

@@ -14,7 +14,7 @@ from swarm.averaging.state.state_store import StateStore
 from swarm.checkpoint.checkpoint import Checkpoint, load_newest
 from swarm.checkpoint.state_io import StateReader
 from swarm.config import PeerConfig, RunConfig
-from swarm.events import Check, Event, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.home.home import Home
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
@@ -22,9 +22,9 @@ from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.peer.data.long_rows import describe_cut, example_sources, longest_example, plan_long_rows
 from swarm.peer.data.own_text import NOT_READ, has_own_text
+from swarm.peer.data.peer_text import PeerText
 from swarm.peer.data.text_consent import check_login_allowed, text_needs
 from swarm.peer.data.text_found import check_text_found
-from swarm.peer.data.training_text import LazyText
 from swarm.peer.join.arrive import SwarmEntry
 from swarm.peer.join.disk_check import check_disk
 from swarm.peer.join.first_part import first_part, plan_part, uncontested_plan
@@ -33,6 +33,7 @@ from swarm.peer.join.run_folder import RunChoice
 from swarm.peer.mover import Mover, MoverContext
 from swarm.peer.reports.layer_exchange import serve_blocks
 from swarm.peer.reports.report import no_work_warning
+from swarm.peer.roles import Joining
 from swarm.peer.spare_bases import SpareBases
 from swarm.store.inputs import is_received
 from swarm.train.base_cache import BaseCache
@@ -53,26 +54,26 @@ PLAN_HAS_GROWN = (
 class PartBuilder:
     """Builds this peer's part of the model, and fetches its frozen base from other peers if necessary."""
 
-    def __init__(
-        self, config: PeerConfig, entry: SwarmEntry, network: Network, home: Home, emit: Callable[[Event], None]
-    ) -> None:
-        self._config, self._entry, self._network = config, entry, network
-        self._home, self._emit = home, emit
-        self.base_cache, self._began = BaseCache(home.path, say=self._say), time.monotonic()
-        stored = entry.mailbox.collect_base if entry.mailbox else None
-        self._receiver = ModelReceiver(entry.run, network, entry.store, say=self._say, home=home.path, stored=stored)
+    def __init__(self, config: PeerConfig, entry: SwarmEntry, network: Network, home: Home, bus: Bus) -> None:
+        self._config = config
+        self._entry = entry
+        self._network = network
+        self._bus = bus
+        self._began = time.monotonic()
+        self.base_cache = BaseCache(home.path, say=self._say)
+        self._receiver = ModelReceiver(
+            entry.run, network, entry.store, say=self._say, home=home.path, remote=entry.remote
+        )
         self.text_needs = text_needs(entry.run, entry.store, entry.files, network.peer_id)
         self.is_idle = False
-        """the user was warned that no peer sends work to this part"""
+        """Whether the user was warned that no peer sends work to this part."""
         self.cut_tokens = 0
-        """As in `TextPace`"""
+        """This has the meaning of `TextPace.cut_tokens`."""
         self.saved: Checkpoint | None = None
         """The checkpoint that the part was built from, until the state is restored"""
 
-    def plan(
-        self, choice: RunChoice, device: torch.device, publish: Callable[[HoldingPlan | None], None]
-    ) -> HoldingPlan:
-        """Decide which part of the model this peer will hold. `publish` puts a tentative plan into its status."""
+    def plan(self, choice: RunChoice, device: torch.device, joining: Joining) -> HoldingPlan:
+        """Decide which part of the model this peer will hold. Its status shows the tentative plans in `joining`."""
         if choice.plan is not None:  # it may rest on the consent for other --data
             check_keeps_text_home(choice.plan, self._config, device, self.text_needs)
             return choice.plan
@@ -91,7 +92,7 @@ class PartBuilder:
             )
 
         def announce(plan: HoldingPlan | None) -> Mapping[str, Status]:
-            publish(plan)
+            joining.plan = plan
             network.run(network.directory.exchange_all_statuses())
             return network.directory.alive()
 
@@ -102,9 +103,9 @@ class PartBuilder:
             if example_sources(entry.run):
                 plan = self._with_long_rows(plan, lambda run: make_plan(statuses, run))
         elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
-            self._emit(warning)  # now, before this peer downloads what it may never use
+            self._bus.emit(warning)  # now, before this peer downloads what it may never use
             self.is_idle = True
-        check_disk(entry.run, plan, config, entry.store, self._emit)
+        check_disk(entry.run, plan, config, entry.store, self._bus.emit)
         return plan
 
     def _with_long_rows(self, plan: HoldingPlan, plan_run: Callable[[RunConfig], HoldingPlan]) -> HoldingPlan:
@@ -114,14 +115,14 @@ class PartBuilder:
         plan = plan_long_rows(plan, longest, plan_run)
         if longest > plan.longest_row:
             self.cut_tokens = longest
-            self._emit(Warning(describe_cut(plan, longest)))
+            self._bus.emit(Warning(describe_cut(plan, longest)))
         return plan
 
     def build(self, plan: HoldingPlan, held: HeldModel | None, device: torch.device) -> tuple[HoldingPlan, HeldModel]:
         """Build the planned part, or the first fragment of it. `held`: the part that a new run has built already."""
         entry, network = self._entry, self._network
         if plan.fragment_span[0] > 0 and has_own_text(entry.run, entry.files):
-            self._emit(Warning(NOT_READ))
+            self._bus.emit(Warning(NOT_READ))
         if held is None:
             part = first_part(entry.run, plan, entry.store, statuses=network.directory.alive(), peer_id=network.peer_id)
             network.run(self.fetch_base(range(*part)))
@@ -135,11 +136,11 @@ class PartBuilder:
         for note in filter(None, (slow_base_note(entry.run, device), slow_attention_note(held.model, device))):
             self._say(note)
         text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
-        self._emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
+        self._bus.emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
         if plan.memory_plan.fits:
             entry.store.fitted_version.write_soon(VERSION)
         else:
-            self._emit(Warning(PLAN_HAS_GROWN.format(plan.memory_plan.summary)))
+            self._bus.emit(Warning(PLAN_HAS_GROWN.format(plan.memory_plan.summary)))
         if plan.planner.memory_mode.has_panels and plan.planner.base.panel_bytes > SLOW_PANEL_BYTES:
             self._say("rearranging the frozen base for faster products on this CPU, which can take a minute")
         plan.planner.memory_mode.prepare_model(held.model, device)
@@ -156,7 +157,7 @@ class PartBuilder:
         reader = StateReader(numels, outer_step.num_buffers(run), store)
         saved = load_newest(self._entry.store, reader, num_fragments=run.fragments, warn=warnings.append)
         for text in warnings if saved else ():  # otherwise `restore_state` reports them
-            self._emit(Warning(text))
+            self._bus.emit(Warning(text))
         return saved
 
     async def fetch_base(self, fragments: Iterable[int]) -> None:
@@ -166,7 +167,7 @@ class PartBuilder:
             await self._receiver.fetch_templates(self._entry.base_folder)
 
     def _say(self, text: str) -> None:
-        self._emit(Check("model", text, 0.0))
+        self._bus.emit(Check("model", text, 0.0))
 
     def build_mover(
         self,
@@ -174,7 +175,7 @@ class PartBuilder:
         trainer: Trainer,
         held: HeldModel,
         plan: HoldingPlan,
-        text: LazyText,
+        text: PeerText,
         bases: SpareBases | None,
     ) -> Mover:
         """Build the mover of a stage. `held` has all fragments of the plan, or one of them. The caller should not keep
@@ -193,7 +194,7 @@ class PartBuilder:
             network.directory,
             text.open_async,
             self.fetch_base if bases is None else functools.partial(bases.fetch_to_load, self.fetch_base),
-            self._emit,
+            self._bus.emit,
             [one.blocks for one in held.all_fragments],
         )
         return Mover(

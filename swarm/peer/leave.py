@@ -9,6 +9,7 @@ from swarm.averaging.commits import result_fetcher
 from swarm.events import Activity, Check, Event
 from swarm.host import operations
 from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.network import Network
 from swarm.network.wire.records import Status, Tip
 from swarm.peer.succession import bases_only_here
 from swarm.units import format_count
@@ -21,6 +22,7 @@ HAND_OVER_S = 20.0
 LINGER_S = 1.0
 """how long to stay at least: other peers notice the end of the run a moment later"""
 HANDOVER_POLL_S = 0.3
+CUT_OFF_POLL_S = 1.0
 LAST_DONOR = "once another peer has the newest weights, which only this one can give; Ctrl+C again quits now"
 ONLY_BASE = (
     "once another peer has the frozen model's layers that only this one can give; Ctrl+C again quits now, and the"
@@ -32,6 +34,28 @@ COST = "the others then lack {} tokens of training until this peer returns"
 async def notify_alive_peers(directory: PeerDirectory) -> None:
     """Exchange statuses with every peer that is alive now, without waiting for the next heartbeat."""
     await asyncio.gather(*(directory.exchange_status(peer_id) for peer_id in directory.alive()))
+
+
+def is_cut_off(network: Network) -> bool:
+    """Return whether the daemon has ended, as after a signal to a whole job, although there were other peers.
+
+    A round without them would fork the history, and lose work that the next start can still offer to them."""
+    return not network.daemon_alive() and bool(network.directory.alive() or network.directory.silent())
+
+
+async def finish_last_round(averager: Averager, network: Network, *, stays: bool) -> int:
+    """Run `hand_over` and show its progress. Give it up if the peer is cut off meanwhile."""
+    averager.begin_leaving()
+    task = averager.context.spawn(hand_over(averager, network.directory, stays=stays))
+    with operations.track("finishing the last round", len(averager.held()), "fragments") as operation:
+        while not task.done():
+            if is_cut_off(network):
+                task.cancel()
+                return 0
+            operation.done = operation.total - sum(map(bool, averager.pending()))
+            operations.advance()  # The waits of a hand-over have limits of their own.
+            await asyncio.wait([task], timeout=CUT_OFF_POLL_S)
+    return task.result()
 
 
 async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool = True) -> int:

@@ -1,4 +1,4 @@
-"""What the mailbox, a group and the ending may use of a participant, which only the peer itself starts and closes."""
+"""What a remote, a delivery and the ending may use of a participant, which only the peer itself starts and closes."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol

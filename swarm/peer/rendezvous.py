@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.config import PeerConfig
-from swarm.errors import ConfigError, HomeError, NetworkError
-from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, NewAddress, Ready
+from swarm.errors import ConfigError, NetworkError
+from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Left, NewAddress, Ready
+from swarm.features import run_callbacks
 from swarm.home.home import Home
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.steering import Steering
 from swarm.peer.supervision.peer_signals import Interrupted, Stop
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
-from swarm.units import format_bytes
-lazy from swarm.mailbox.store import MailboxStore
+from swarm.units import format_bytes, format_number_of
 lazy from swarm.network.wire.interfaces import listen_choices
 lazy from swarm.network.wire.maddr import best_maddrs, host_and_port, is_public
 
@@ -34,7 +34,6 @@ _NO_PUBLIC_ADDRESS = (
     "This machine has no public address. If it has one outside, as cloud machines do, add "
     "--listen /ip4/0.0.0.0/tcp/PORT --announce /ip4/ADDRESS/tcp/PORT."
 )
-MAILBOX_FOLDER = "mailbox"
 
 
 def is_rendezvous_without_run(config: PeerConfig) -> bool:
@@ -60,7 +59,7 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
         steering.start()
         screen = make_ui("json" if config.ui == "json" else "plain", sys.stdout, verbose=config.verbose)
         bus.listen(stack.enter_context(contextlib.closing(screen)))
-        peer = _RendezvousPeer(home, steering, stop, bus.emit)
+        peer = _RendezvousPeer(home, steering, stop, bus)
         open_log_and_socket(stack, home, bus, peer.handle_command)
         with contextlib.suppress(Interrupted):
             peer.run(on_ready)
@@ -69,12 +68,15 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
 
 
 class _RendezvousPeer:
-    def __init__(self, home: Home, steering: Steering, stop: Stop, emit: Callable[[Event], None]) -> None:
-        self._home, self._steering, self._stop, self._emit = home, steering, stop, emit
+    def __init__(self, home: Home, steering: Steering, stop: Stop, bus: Bus) -> None:
+        self._home = home
+        self._steering = steering
+        self._stop = stop
+        self._bus = bus
+        self._callbacks = run_callbacks()
         self._activity = Activity("starting")
         self._maddrs: list[str] = []
         self._forwarded_bytes = 0
-        self._mailbox: MailboxStore | None = None
 
     def run(self, on_ready: Callable[[], object]) -> None:
         with self._stop.at_once():
@@ -85,7 +87,7 @@ class _RendezvousPeer:
                 self._show(Activity("paused", reason))
                 time.sleep(_POLL_S)
                 continue
-            network = Network(Keypair(self._home.key_bytes()), memory_bytes=_MEMORY_BYTES, emit=self._emit)
+            network = Network(Keypair(self._home.key_bytes()), memory_bytes=_MEMORY_BYTES, emit=self._bus.emit)
             try:
                 self._start(network)
                 on_ready()
@@ -96,27 +98,15 @@ class _RendezvousPeer:
     def _start(self, network: Network) -> None:
         config, home = self._steering.config, self._home
         listen = config.listen or next(listen_choices(home.listen_port))
-        if config.mailbox:
-            try:
-                self._mailbox = MailboxStore(home.path / MAILBOX_FOLDER, config.mailbox)
-            except OSError as error:
-                raise HomeError("cannot open the mailbox", why=str(error), do="check its permissions") from None
-            whose = _counted(len(config.mailbox_owners), "owner") if config.mailbox_owners else "anyone"
-            self._emit(Check("mailbox", f"keeps the private runs of {whose}; {self._mailbox_use()}", 0.0))
-        network.run(
-            network.start_as_rendezvous(
-                folder=home.path,
-                listen=listen,
-                announce=config.announce,
-                mailbox=self._mailbox,
-                mailbox_owners=config.mailbox_owners,
-            )
-        )
+        network.run(network.start_as_rendezvous(folder=home.path, listen=listen, announce=config.announce))
+        for callback in self._callbacks:
+            callback.on_rendezvous(network, home, config, self._bus)
+        network.run(network.accept_links())
         port = next((place[1] for place in map(host_and_port, network.maddrs) if place is not None), None)
         if port is not None and not config.listen:
             home.remember_listen_port(port)
         if port is not None and config.open_port:
-            network.open_port(port, lambda text: self._emit(Check("router", text, 0.0)))
+            network.open_port(port, lambda text: self._bus.emit(Check("router", text, 0.0)))
         self._announce_address(network)
 
     def _serve(self, network: Network) -> None:
@@ -126,8 +116,9 @@ class _RendezvousPeer:
                 raise NetworkError("the libp2p daemon has exited", why="something killed p2pd", do="start again")
             network.endpoint.limit_upload(self._steering.config.max_upload or math.inf)
             self._forwarded_bytes = network.endpoint.forwarded_bytes
-            peers, links = len(network.endpoint.linked_peers()), len(network.forwarder)
-            self._show(Activity("serving", f"{_counted(peers, 'peer')}, and forwarding {_counted(links, 'link')}"))
+            peers = format_number_of(len(network.endpoint.linked_peers()), "peer")
+            links = format_number_of(len(network.forwarder), "link")
+            self._show(Activity("serving", f"{peers}, and forwarding {links}"))
             if time.monotonic() - refreshed_at > _ADDRESSES_S:
                 refreshed_at = time.monotonic()
                 network.run(network.refresh_addresses())
@@ -141,7 +132,7 @@ class _RendezvousPeer:
         if maddrs == self._maddrs:
             return
         event = NewAddress if self._maddrs else Ready
-        self._emit(
+        self._bus.emit(
             event(
                 run_id="",
                 peer_id=network.peer_id,
@@ -153,23 +144,18 @@ class _RendezvousPeer:
         )
         self._maddrs = maddrs
 
-    def _mailbox_use(self) -> str:
-        assert self._mailbox is not None
-        used, quota = format_bytes(self._mailbox.used_bytes), format_bytes(self._mailbox.quota_bytes)
-        return f"{_counted(len(self._mailbox), 'run')} in {used} of {quota}"
-
     def _show(self, activity: Activity) -> None:
         if activity != self._activity:
             self._activity = activity
-            self._emit(activity)
+            self._bus.emit(activity)
 
     def handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
         steering, activity = self._steering, self._activity
         steering.execute(request, finish=self._stop.ask)
         lines = [activity_line(activity), f"forwarded {format_bytes(self._forwarded_bytes)}"]
-        if self._mailbox is not None:
-            lines.append(f"mailbox: {self._mailbox_use()}")
+        for callback in self._callbacks:
+            lines += callback.rendezvous_lines()
         return {
             "activity": {"state": activity.state, "text": activity.text},
             "maddrs": self._maddrs,
@@ -179,7 +165,3 @@ class _RendezvousPeer:
             "pause": steering.pause_reason(),
             "limits": steering.limits(),
         }
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

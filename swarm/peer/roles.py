@@ -10,19 +10,16 @@ A peer keeps its role when the run ends, since it still needs its model for scor
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from swarm.data.rewards.reward import RewardSource
-from swarm.peer.assemble import PartBuilder
-from swarm.peer.data.peer_text import PeerText
-from swarm.peer.data.training_text import LazyText
-from swarm.peer.join.model_sharing import HeldTensors
 from swarm.peer.mover import Mover
-from swarm.private_data.text_balance import TextBalance
 from swarm.train.held_model import HeldModel
 from swarm.train.memory.memory_planner import HoldingPlan
+
+if TYPE_CHECKING:
+    from swarm.peer.assemble import PartBuilder
 
 
 class Role:
@@ -42,9 +39,7 @@ class Role:
 @dataclass
 class Joining(Role):
     plan: HoldingPlan | None = None
-    """Announced as soon as it is known, because building the model can take minutes"""
-    text: PeerText | None = None
-    """Announced as soon as it is open, so that other newcomers can download from this one"""
+    """The plan is announced as soon as it is known, because building the model can take minutes."""
 
     def span(self) -> list[int] | None:
         return list(self.plan.fragment_span) if self.plan is not None else None
@@ -58,22 +53,8 @@ class ServingResult(Role):
     """The role of a peer that serves a stored result from disk, without a model in memory."""
 
 
-@dataclass
-class Inputs:
-    """What the run learns from."""
-
-    text: PeerText
-    reward: RewardSource | None
-    """None in a run without rewards"""
-    balance: TextBalance | None = None
-    """Set when training starts, in a run that balances its members' texts"""
-
-
-@dataclass
 class Providing(Role):
     """The base of the roles that provide the run's text and base model to newcomers."""
-
-    inputs: Inputs
 
 
 class Collecting(Providing):
@@ -85,10 +66,11 @@ class Holding(Providing):
     """The role of a peer that has built its part of the model."""
 
     plan: HoldingPlan
-    held_tensors: HeldTensors
+    held_tensors: Mapping[int, Mapping[str, torch.Tensor]]
+    """The tensors of each held fragment. It is empty once a mover owns them."""
 
     def tensors(self, fragment: int) -> Mapping[str, torch.Tensor]:
-        return self.held_tensors(fragment)
+        return self.held_tensors.get(fragment, {})
 
     def span(self) -> list[int] | None:
         return list(self.plan.fragment_span)
@@ -97,8 +79,6 @@ class Holding(Providing):
 @dataclass
 class FollowingRounds(Holding):
     """The base of the roles whose weights follow the rounds and go into checkpoints."""
-
-    stream: LazyText
 
 
 @dataclass
@@ -113,7 +93,10 @@ class CaughtUp(FollowingRounds):
 @dataclass
 class Training(FollowingRounds):
     mover: Mover | None
-    """None if it holds the whole model"""
+    """It is None if the peer holds the whole model."""
+
+    def tensors(self, fragment: int) -> Mapping[str, torch.Tensor]:
+        return super().tensors(fragment) if self.mover is None else self.mover.tensors(fragment)
 
     def span(self) -> list[int] | None:
         return super().span() if self.mover is None else self.mover.status_serving()

@@ -11,18 +11,18 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.state.control import Amendment
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, SwarmError
-from swarm.groups.announcer import invited_members
-from swarm.groups.owned_group import OwnedGroup
+from swarm.features import run_callbacks
 from swarm.home.control_socket import NotRunning, ask_peer, status_in_run
 from swarm.home.home import Home, HomeInUse
 from swarm.home.run_store import RunStore
 from swarm.host.program import print_stderr
-from swarm.mailbox.owner_mailbox import OwnerMailbox, deputy_of
 from swarm.network.access.membership import Membership
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.records import Status
 from swarm.observer import Observer
 from swarm.peer.invitations.access_file import load_access
+from swarm.peer.invitations.run_key import deputy_of
+from swarm.peer.join.remote import OwnerRemote
 from swarm.peer.reports.contributor_book import read_names
 from swarm.store.models import Wanted, newest_model, stored_progress
 from swarm.ui.journal import last_progress
@@ -36,7 +36,7 @@ TELL_PEERS_S = 10.0
 class RunSurvey:
     is_running: bool
     """Whether the owner's peer is in this run"""
-    mailbox: OwnerMailbox | None = None
+    mailbox: OwnerRemote | None = None
     """None if the run has none, or if the owner's peer is running it and so uses the mailbox itself"""
     observer: Observer | None = None
     """None if no peer answers"""
@@ -105,10 +105,11 @@ def absent_members(home: Home, run: RunConfig, present: Collection[str]) -> str:
     owner = Keypair(home.key_bytes())
     members = Membership()
     members.enter(run, load_access(store))
-    names = {member: card.name for member, card in OwnedGroup(home.path).roster().cards.items()} | read_names(store)
-    known = {*members.memory.met, *read_names(store), *invited_members(store)}
-    absent = known - {*present, owner.peer_id, deputy_of(owner).peer_id}
-    found = sorted(printable(names.get(one) or friendly_name(one)) for one in absent if not members.is_removed(one))
+    names = dict.fromkeys(members.memory.met, "") | read_names(store)
+    for callback in run_callbacks():
+        names = callback.known_members(home, run, names)
+    absent = names.keys() - {*present, owner.peer_id, deputy_of(owner).peer_id}
+    found = sorted(printable(names[one] or friendly_name(one)) for one in absent if not members.is_removed(one))
     more = len(found) - MAX_NAMED_MEMBERS
     return ", ".join(found[:MAX_NAMED_MEMBERS]) + (f" and {more} more" if more > 0 else "")
 
@@ -123,7 +124,7 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
     mailbox_tokens, live_tokens, present = 0, 0, set[str]()
     trained_tokens = 0
     with contextlib.ExitStack() as stack:
-        if not is_current and (mailbox := stack.enter_context(OwnerMailbox.open(home, run, print_stderr))):
+        if not is_current and (mailbox := _open_remote(home, run, stack)):
             mailbox_tokens = mailbox.collect(with_files=collects)
         addresses = [*(mailbox.online_maddrs if mailbox else []), *home.join_maddrs, *home.address_book]
         if any(is_current or not maddr.endswith(keypair.peer_id) for maddr in addresses):
@@ -146,6 +147,13 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
             if absent := absent_members(home, run, present):
                 print_stderr(f"note: {absent} did not answer, and may be further than your {own.tokens:,} tokens")
         yield RunSurvey(is_current, mailbox, observer, mailbox_tokens, live_tokens, trained_tokens=trained_tokens)
+
+
+def _open_remote(home: Home, run: RunConfig, stack: contextlib.ExitStack) -> OwnerRemote | None:
+    for callback in run_callbacks():
+        if remote := stack.enter_context(callback.open_owner_remote(home, run)):
+            return remote
+    return None
 
 
 def tell_peers(observer: Observer, amendment: Amendment) -> int:

@@ -6,8 +6,7 @@ that amendment makes the result obsolete, every peer that has ended joins again 
 
 import contextlib
 import time
-from collections.abc import Callable, Mapping
-from typing import Protocol
+from collections.abc import Mapping
 
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import MAX_TEXTS, RunText
@@ -17,6 +16,7 @@ from swarm.host.program import start_words
 from swarm.network.wire.records import Status
 from swarm.peer.invitations.expected_texts import missing_friends
 from swarm.peer.participant_views import ResultHolder
+from swarm.peer.supervision.peer_signals import Stop
 from swarm.private_data.listing import TextPeer, text_of
 from swarm.private_data.text_lister import TextLister
 from swarm.ui.ending import home_option
@@ -27,15 +27,11 @@ OFFER_S = 60.0
 OFFER_POLL_S = 0.5
 
 
-class TextHolder(ResultHolder, Protocol):
-    offers_text: bool
-
-
 class LateTexts:
     """Continues a complete run for the texts of latecomers. Use it on the main thread of a peer whose run is
     complete."""
 
-    def __init__(self, participant: TextHolder, home: Home, bus: Bus, *, stays: bool) -> None:
+    def __init__(self, participant: ResultHolder, home: Home, bus: Bus, *, stays: bool) -> None:
         self._home = home
         self._bus = bus
         self._stays = stays
@@ -52,14 +48,13 @@ class LateTexts:
         """Whether this peer has a text that the run has never listed."""
         return self._is_late(self._network.peer_id, self._participant.status())
 
-    def offer(self, should_stop: Callable[[], bool]) -> None:
-        """Declare this peer's text. If it is new to the run, give the owner's peer time to continue."""
-        self._participant.offers_text = True
+    def offer(self, stop: Stop) -> None:
+        """If the text in this peer's status is new to the run, give the owner's peer time to continue for it."""
         if self.is_own_late and self._owner in self._network.directory.alive():
             self._network.run(self._network.directory.exchange_all_statuses())
             deadline = time.monotonic() + (0 if self._obstacle() else OFFER_S)
             self._bus.emit(Activity("waiting", "for the owner's peer to take your text"))
-            while self.is_own_late and time.monotonic() < deadline and not should_stop():
+            while self.is_own_late and time.monotonic() < deadline and not stop.asked:
                 time.sleep(OFFER_POLL_S)
                 self._network.run(self._view.amendment_exchange.ask_some())
 

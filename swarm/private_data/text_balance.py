@@ -44,9 +44,11 @@ log = logging.getLogger(__name__)
 
 
 class OwnText(Protocol):
-    declared: DeclaredText | None
-    """None if the peer has no text of its own, or has not opened it"""
     rows: OwnRows | None
+
+    @property
+    def declared(self) -> DeclaredText | None:
+        """It is None if the peer has no text of its own, or has not opened it."""
 
 
 class TextBalance:

@@ -100,8 +100,8 @@ class SharedStream:
         self._run, self._shared, self._own, self._unshared = shared.run, shared, own, unshared
         self._reader, self._others, self._swarm_tokens, self._clock = reader, others, swarm_tokens, clock
         self._phases = self._run.all_phases()
-        self.reads_own: Callable[[], bool | None] = lambda: None
-        """whether the next row is from `own`; None leaves that to this stream"""
+        self.reads_own: bool | None = None
+        """Whether the next rows are from `own`. None leaves that to this stream."""
         self._is_closed = False
         self._lock = threading.Lock()
         """guards the counters, and is never held while rows are made"""
@@ -246,8 +246,8 @@ class SharedStream:
 
     def _is_own_due(self, key: str, phase: int, swarm_tokens: int, *, share: float) -> bool:
         """The peer's own rows are spread over the phase by the swarm's progress, whatever this peer's speed is."""
-        if key in self._own_readers and (is_due := self.reads_own()) is not None:
-            return is_due
+        if key in self._own_readers and self.reads_own is not None:
+            return self.reads_own
         if key not in self._own_readers or self._last_was_own.get(key):
             return False
         start = sum(earlier.tokens or 0 for earlier in self._phases[:phase])

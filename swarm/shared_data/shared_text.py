@@ -6,13 +6,12 @@ import json
 import math
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
 from swarm.checkpoint.amendment_file import is_text_withheld
-from swarm.config import PeerConfig, RunConfig
 from swarm.config.consent import CHOICES, ROWS_DELETED
 from swarm.config.texts import tokens_per_epoch
 from swarm.data.base.sample import Sample
@@ -25,21 +24,20 @@ from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.late_exclusions import LateExclusions
 from swarm.errors import DiskFull, JoinError, SwarmError
 from swarm.events import Check, Event, Warning
-from swarm.home.run_store import RunStore
 from swarm.host.files import atomic_write
-from swarm.network.network import Network
-from swarm.network.wire.records import MAX_TOKENS, DeclaredText
+from swarm.network.wire.records import MAX_TOKENS
 from swarm.peer.data.own_text import OWN_TEXT_NOTE
 from swarm.peer.data.reading_status import reports_of_others
 from swarm.peer.data.text_found import own_shards
-from swarm.peer.data.training_text import open_shared_stream
+from swarm.peer.data.text_source import TextSource
 from swarm.peer.join.run_folder import is_text_origin
+from swarm.peer.participant import BaseParticipant
 from swarm.shared_data.deleted_rows import DeletedRows
 from swarm.shared_data.hidden_rows import remove_hidden_text
+from swarm.shared_data.open_stream import open_shared_stream
 from swarm.shared_data.shared_stream import ReadingReports, SharedStream
 from swarm.shared_data.text_exchange import FETCH_POLL_S, TEXT, TextFetcher, TextObjectSource
 from swarm.store.garbage import text_budget_bytes
-from swarm.store.server import Server
 from swarm.units import format_bytes
 
 EARLY_TEXT_BYTES = 4_000_000
@@ -52,27 +50,20 @@ WITHHELD_TOPIC = "withheld text"
 WATCH_S = 1.0
 
 
-class SharedText:
+class SharedText(TextSource):
     """A peer's part in a run's shared text. Call `join`, `follow_additions`, `open_stream` and `start` in this order,
     and at the end `close`."""
 
-    def __init__(
-        self,
-        run: RunConfig,
-        store: RunStore,
-        files: SharedFiles,
-        network: Network,
-        server: Server,
-        config: PeerConfig,
-        emit: Callable[[Event], None],
-    ) -> None:
-        self._run = run
-        self._run_store = store
+    def __init__(self, participant: BaseParticipant, files: SharedFiles) -> None:
+        super().__init__(participant)
+        self._run = run = participant.run
+        self._run_store = store = participant.entry.store
+        self._network = network = participant.network
+        self._config = config = participant.config
         self._files = files
-        self._network = network
-        self._server = server
-        self._emit = emit
-        self._config, self._is_origin = config, is_text_origin(store)
+        self._server = participant.entry.server
+        self._emit = participant.bus.emit
+        self._is_origin = is_text_origin(store)
         self._store = ChunkStore.open(files.folder, run.text_digest)
         budget = text_budget_bytes(config.spare_disk, store.folder)
         self._max_bytes = math.inf if self._is_origin else budget
@@ -117,22 +108,21 @@ class SharedText:
                 what = "adds nothing, since the shared text has all of it"
             self._emit(Check("own text", f"{local.summary()} {what}", 0.0))
 
-    def declared_text(self) -> DeclaredText | None:
-        """The size of what this peer adds. Its tokens are estimated from those of the shared text."""
-        if self._own is None or self._store is None or not self._own.manifest.sources:
+    def measure_own(self, on_sample: Callable[[Sample], None] = lambda sample: None) -> int | None:
+        """Read what this peer adds, without copies of shared files. Its tokens are estimated from the shared text's."""
+        if self._own is None or self._store is None:
             return None
-        own, shared = (sum(s.train_bytes for s in one.manifest.sources.values()) for one in (self._own, self._store))
-        tokens = tokens_per_epoch(self._run, self._run.train.total_tokens * own / shared)
-        return DeclaredText(tokens=min(tokens, MAX_TOKENS), num_bytes=own) if own else None
-
-    def own_samples(self) -> Iterator[Sample]:
-        """The samples in this peer's files, in their order and without copies of shared files."""
-        assert self._store is not None
+        own_bytes = _train_bytes(self._own)
+        if not own_bytes:
+            return None
         for name, shards in self._own_shards.items():
             copies = set(self._store.manifest.sources[name].files)
             for shard in shards:
                 if file_digest(shard.samples()) not in copies:
-                    yield from shard.samples()
+                    for sample in shard.samples():
+                        on_sample(sample)
+        run_tokens = self._run.train.total_tokens * own_bytes / _train_bytes(self._store)
+        return min(tokens_per_epoch(self._run, run_tokens), MAX_TOKENS)
 
     def follow_additions(self, averager: Averager) -> None:
         """Fetch and read what the run's amendments add from now on."""
@@ -140,18 +130,9 @@ class SharedText:
         follower = AdditionFollower(self._store, self._fetcher, averager, stream=lambda: self._stream, emit=self._emit)
         self._following = self._network.submit(follower.run_forever())
 
-    def open_stream(
-        self,
-        *,
-        saved: dict[str, Any],
-        cache: Path,
-        swarm_tokens: Callable[[], int],
-        base: str | None,
-        division: Division | None = None,
-        longest_row: int = 0,
-    ) -> SharedStream:
-        """Open the stream of batches. The arguments are those of `open_text`. Raises ConfigError."""
+    def open_stream(self, saved: dict[str, Any], *, division: Division | None, longest_row: int) -> SharedStream:
         assert self._store is not None
+        participant = self._participant
         self._stream = open_shared_stream(
             self._run,
             self._store,
@@ -159,15 +140,19 @@ class SharedText:
             others=lambda: reports_of_others(self._network),
             reader=self._network.peer_id,
             saved=saved,
-            cache=cache,
-            swarm_tokens=swarm_tokens,
+            cache=participant.home.path / "cache",
+            swarm_tokens=participant.phase_tokens,
             warn=self._warn,
             files=self._files,
-            base=base,
+            base=participant.entry.base_folder,
             division=division,
             longest_row=longest_row,
         )
         return self._stream
+
+    def choose(self, *, reads_own: bool | None) -> None:
+        assert self._stream is not None
+        self._stream.reads_own = reads_own
 
     def start(self) -> None:
         """Fetch the rest of the text in the background."""
@@ -297,6 +282,10 @@ class SharedText:
 
     def _warn(self, text: str) -> None:
         self._emit(Warning(text))
+
+
+def _train_bytes(store: ChunkStore) -> int:
+    return sum(source.train_bytes for source in store.manifest.sources.values())
 
 
 def _percent(store: ChunkStore) -> str:

@@ -13,8 +13,8 @@ from swarm.cli import invite
 from swarm.cli import run as run_command
 from swarm.errors import ConfigError, DiskFull, SwarmError
 from swarm.home.run_store import RunStore
-from swarm.peer.data.peer_text import NO_BALANCE
 from swarm.private_data import text_balance, text_lister, text_messages
+from swarm.private_data.callback import NO_BALANCE
 from swarm.private_data.pause_notice import PauseNotice
 from tests.swarm.support import Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_collector import joined

@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
 
 import torch
 
@@ -24,6 +23,7 @@ from swarm.events import Bus, Event, Round, Warning
 from swarm.home.home import Home
 from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.model.specs import FragmentSpec
+from swarm.peer.callbacks import PeerCallback
 from swarm.peer.join.restore import LocalWeights
 from swarm.peer.join.run_folder import RunChoice, resumed_run
 from swarm.peer.leave import FINAL_ROUND_S
@@ -87,8 +87,7 @@ class LoopParticipant(BaseParticipant):
         bus: Bus,
         tensors: SharedTensors,
         draft: RunConfig,
-        *,
-        on_run: Callable[[Path], None],
+        callbacks: Sequence[PeerCallback],
     ) -> None:
         self.meter = TrainingMeter()
         self._tensors, self._optimizer, self._draft = tensors, tensors.optimizer, draft
@@ -105,7 +104,7 @@ class LoopParticipant(BaseParticipant):
         bus.listen(self._on_event)
         self._steps_since_restart: int | None = None
         """None while the optimizer's state fits the weights"""
-        super().__init__(config, home, bus, on_run=on_run)
+        super().__init__(config, home, bus, callbacks)
 
     def _choose_run(self) -> RunChoice:
         if self.config.initial_peers or self.config.run_id:

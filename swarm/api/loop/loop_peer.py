@@ -30,17 +30,18 @@ from swarm.averaging.state.credit import OTHERS
 from swarm.config import PeerConfig, RunConfig
 from swarm.config.loop import DRAWN_SEED
 from swarm.errors import ConfigError, SwarmError, did_you_mean
-from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
+from swarm.events import TOLD_TO_STOP, Bus, Left
+from swarm.features import run_callbacks
 from swarm.home.home import Home
-from swarm.home.run_store import RunStore
 from swarm.host import operations
 from swarm.host.hardware.stay_awake import stay_awake
-from swarm.mailbox.deposit import deposit_work
 from swarm.network.access.invitation_word import shortened
+from swarm.peer.callbacks import PeerCallback
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.options.mdns_choice import with_mdns_choice
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments
+from swarm.peer.participant import BaseParticipant
 from swarm.peer.participant_views import ResultHolder
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.result.agreement import ResultAgreement
@@ -120,6 +121,17 @@ class LoopEnding(PeerEffects):
         return sorted({self._name(one) for one in credit.keys() - {*served, agreement.me, agreement.owner, OTHERS}})
 
 
+class _JournalCallback(PeerCallback):
+    """Writes the run's events to its journal, until `stack` closes."""
+
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self._stack = stack
+
+    def on_run_known(self, participant: BaseParticipant) -> None:
+        journal = Journal(participant.entry.store, warn=participant.bus.warn)
+        participant.bus.listen(self._stack.enter_context(contextlib.closing(journal)))
+
+
 class LoopPeer:
     """One script's part in one run.
 
@@ -196,13 +208,10 @@ class LoopPeer:
         self._bus.listen(self._dashboard)
         open_log_and_socket(self._stack, home, self._bus, self._handle_command)
         self._stack.enter_context(stay_awake())
-        participant = LoopParticipant(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
+        callbacks = [_JournalCallback(self._stack), *run_callbacks()]
+        participant = LoopParticipant(config, home, self._bus, self._tensors, draft, callbacks)
         participant.join()
         return self._stack.enter_context(contextlib.closing(participant))
-
-    def _keep_journal(self, folder: Path) -> None:
-        journal = Journal(RunStore(folder), warn=lambda text: self._bus.emit(Warning(text)))
-        self._bus.listen(self._stack.enter_context(contextlib.closing(journal)))
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         if request["command"] not in ("status", "finish"):
@@ -345,7 +354,7 @@ class LoopPeer:
             participant.leave()
             participant.check_accepted()
             if not participant.is_complete():
-                deposit_work(participant)
+                participant.entry.remote.deposit(participant)
                 _save_last_checkpoint(participant, self._messages)
             if participant.is_complete() and EndingDriver(LoopEnding(participant, self._messages)).run() is Action.EXIT:
                 participant.take_result()

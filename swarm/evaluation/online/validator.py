@@ -11,7 +11,6 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from typing import NamedTuple
 
 from swarm.averaging.state.global_state import GlobalState
@@ -50,6 +49,7 @@ from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
 from swarm.host.hardware.write_budget import ALL_WRITES, best_bytes_allowed
 from swarm.peer.join.run_folder import noted_folder
+from swarm.peer.supervision.peer_signals import Stop
 from swarm.store.garbage import free_bytes
 from swarm.store.models import Wanted, best_model
 from swarm.train.trainer import Trainer, lower_thread_priority
@@ -97,17 +97,19 @@ class _ValidatedStates(NamedTuple):
 class Validator:
     """A context manager around a peer's training. Does nothing if the peer cannot measure the model.
 
-    `should_stop` is asked before each forward pass, so that a peer that leaves need not wait for a result."""
+    It looks at `stop` before each forward pass, so that a peer that leaves need not wait for a result."""
 
     def __init__(
         self,
         peer: ScoringPeer,
         evaluator: Evaluator | None = None,
         *,
-        should_stop: Callable[[], bool] = lambda: False,
+        stop: Stop | None = None,
     ) -> None:
         self._peer = peer
-        self._should_stop = should_stop
+        self._stop = stop or Stop()
+        self._has_started = False
+        self._is_abandoned = False
         self._evaluator = evaluator or Evaluator(peer)
         self._budget = self._evaluator.budget
         self._wake = threading.Event()
@@ -132,6 +134,11 @@ class Validator:
         self.close()
 
     def start(self) -> None:
+        """Begin to measure in the background. Further calls do nothing."""
+        if self._has_started:
+            return
+        self._has_started = True
+        self._began = self._written_at = time.monotonic()
         peer = self._peer
         plan = peer.plan
         if peer.config.no_validation or plan is None:
@@ -168,6 +175,10 @@ class Validator:
                     self._say_not_measured(f"its last validation has not advanced for {timer.limit_s:.0f} s")
                     return
                 self._thread.join(POLL_S)
+
+    def abandon(self) -> None:
+        """Measure nothing after the current forward pass, without waiting for that."""
+        self._is_abandoned = True
 
     def close(self) -> None:
         self._is_closed = True
@@ -434,7 +445,7 @@ class Validator:
         return has_room
 
     def _check_open(self) -> None:
-        if self._is_closed or self._should_stop():
+        if self._is_closed or self._is_abandoned or self._stop.asked:
             raise _Abandoned
 
 

@@ -75,7 +75,7 @@ def named_rendezvous(config: PeerConfig, home: Home, run: RunConfig | None) -> l
 
 def is_group_rendezvous(home: Home, maddrs: Sequence[str]) -> bool:
     """Whether the home folder's group already waits at one of these addresses, which therefore is no mistake."""
-    file = home.path / "group" / GROUP_RENDEZVOUS_FILE
+    file = home.group_folder / GROUP_RENDEZVOUS_FILE
     return file.is_file() and not set(maddrs).isdisjoint(file.read_text(encoding="utf-8", errors="replace").split())
 
 

@@ -41,3 +41,8 @@ def save_run_key(store: RunStore, secret: bytes) -> None:
     """Keep the key in the secret of an invitation. Raises HomeError."""
     if secret and not secret.startswith(_NO_KEY):
         store.mailbox_key.write(secret[:RUN_KEY_BYTES])
+
+
+def deputy_of(owner: Keypair) -> Keypair:
+    """The identity of commands while the owner's peer is in another run, since an identity has one link to a peer."""
+    return Keypair(hashlib.sha256(owner.sign(b"swarm deputy key\0")).digest())

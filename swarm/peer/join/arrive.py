@@ -19,13 +19,11 @@ from typing import Any
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import JoinError, NetworkError, NobodyAnswers
-from swarm.events import Activity, Event, Warning
+from swarm.events import Activity, Bus, Check, Warning
 from swarm.home.address_key import key_in, without_key
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import save_run, with_local_paths
-from swarm.mailbox.base_files import has_model_files
-from swarm.mailbox.run_mailbox import RunMailbox
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
 from swarm.network.nat.own_relay import OwnRelay
@@ -38,7 +36,7 @@ from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.maddr import host_and_port, located_forwarders, peer_id_of, ranked
 from swarm.network.wire.records import Status
 from swarm.network.wire.relay_address import is_relayed, through_relay
-from swarm.peer.invitations.access_file import load_access, prepare_membership, save_changes
+from swarm.peer.invitations.access_file import load_access, save_changes
 from swarm.peer.invitations.address_book import AddressBook
 from swarm.peer.invitations.key_file import has_key
 from swarm.peer.invitations.key_setup import keys_while_joining, settle_keys
@@ -49,19 +47,17 @@ from swarm.peer.invitations.own_forwarders import (
     named_rendezvous,
     save_rendezvous,
 )
-from swarm.peer.invitations.run_key import can_use_mailbox
+from swarm.peer.join.remote import NO_REMOTE, Remote
 from swarm.peer.join.run_folder import (
     RunChoice,
     choose_files,
     kept_base,
-    needs_model_from_peers,
     resolve_base_folder,
     run_joined_before,
     trusted_peers,
 )
 from swarm.peer.join.upgrade import upgrade_folder
 from swarm.peer.reports.contributor_book import read_names
-from swarm.store.garbage import text_budget_bytes
 from swarm.store.server import Server
 
 MEET_S = 5.0
@@ -95,8 +91,7 @@ class SwarmEntry:
     connection: SwarmConnection
     server: Server
     """gives other peers the objects that this one shares"""
-    mailbox: RunMailbox | None = None
-    """None unless the run is private and has a rendezvous peer"""
+    remote: Remote = NO_REMOTE
 
     @property
     def store(self) -> RunStore:
@@ -119,49 +114,60 @@ def enter_swarm(
     home: Home,
     network: Network,
     choice: RunChoice,
+    bus: Bus,
     *,
-    collects: bool = False,
-    waits: bool = False,
-    emit: Callable[[Event], None] = lambda event: None,
+    run_id: str | None,
+    remote: Remote,
+    keeps_weights: bool,
+    waits: bool,
 ) -> SwarmEntry:
-    """Start networking, ask the swarm for its run if none was chosen, and save the run. `waits`: a newcomer waits for
-    its initial peers without a timeout. `collects`: it keeps the weights without training. Raises SwarmError."""
-    run_id = prepare_membership(
-        network.membership, home, network.keypair, word=config.ticket, run=choice.run, run_id=config.run_id
-    )
-    rendezvous, mailbox = named_rendezvous(config, home, choice.run), None
-    is_private = can_use_mailbox(choice.run) if choice.run is not None else not network.membership.is_open
-    keeps_weights = collects or config.role == "trainer"
-    if run_id and is_private and keeps_weights and (rendezvous or located_forwarders(config.initial_peers)):
-        mailbox = RunMailbox(network, home.run_store(run_id), emit)
-    connection = SwarmConnection(config, home, network, waits=waits, emit=emit, mailbox=mailbox)
+    """Start networking, ask the swarm for its run if none was chosen, and store the run in the home folder.
+
+    Args:
+        network: It has not started yet, and `prepare_membership` has set it up.
+        choice: The run that this peer starts or resumes, if any.
+        run_id: The run to look for, as `prepare_membership` has returned it.
+        remote: A place that may have the run while none of its peers is online.
+        keeps_weights: Whether the peer needs the model's weights, which a rendezvous peer does not.
+        waits: Whether a newcomer waits for its initial peers without a timeout.
+
+    Raises:
+        JoinError: Nobody has answered, or this peer is not admitted.
+        NetworkError: The peer cannot listen on its port.
+        HomeError: The run cannot be stored.
+    """
+    rendezvous = named_rendezvous(config, home, choice.run)
+    connection = SwarmConnection(config, home, network, bus, waits=waits, remote=remote)
     expected = choice.run or _run_of_line(config, home)
     if network.membership.is_open:
         network.membership.keys = keys_while_joining(config, home, expected, is_chosen=choice.run is not None)
     network.mismatches.names = _known_names(config, home, network, expected, rendezvous)
     connection.connect(rendezvous, run=expected, run_id=run_id, keeps_weights=keeps_weights)
-    run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
-    is_found = run is None
-    run = run or network.run(connection.find_run(run_id))
-    upgrade_folder(run, home.run_store(run.run_id), emit)
+
+    named = connection.named_that_answered()
+    known = choice.run or remote.run
+    if known is None and not named:  # The peers of the join command may be in another run by now, if they answer.
+        known = expected
+    run = known or network.run(connection.find_run(run_id))
+    upgrade_folder(run, home.run_store(run.run_id), bus.emit)
     store = RunStore(save_run(run, home))
     run = with_local_paths(run, store)
     save_rendezvous(store, network.rendezvous.maddrs)
     connection.own_relay.save(store.folder)
-    named = connection.named_that_answered()
-    network.run(settle_keys(network, config, home, run, named=named, is_found=is_found))
+
+    network.run(settle_keys(network, config, home, run, named=named, is_found=known is None))
     network.run(network.enter(run, load_access(store)))
     if not run.is_private:
         network.run(network.share_keys())
     save_changes(store, network.membership)
+
     base_folder = resolve_base_folder(run, store, choice.base_folder)
-    base_folder = kept_base(run, store) or base_folder  # the user's folder can be replaced at any time
+    base_folder = kept_base(run, store) or base_folder  # The user's folder can be replaced at any time.
     files = choose_files(run, store, config, is_resumed=not config.initial_peers)
     told = network.run(connection.trusted_by_others())
     trusted = trusted_peers(store, config, me=network.peer_id, told=told)
-    if mailbox is not None:
-        network.run(connection.use_mailbox(run, store.folder))
-    return SwarmEntry(run, store.folder, base_folder, files, trusted, connection, Server(network.endpoint), mailbox)
+    network.run(connection.collect_from_remote(run))
+    return SwarmEntry(run, store.folder, base_folder, files, trusted, connection, Server(network.endpoint), remote)
 
 
 def _run_of_line(config: PeerConfig, home: Home) -> RunConfig | None:
@@ -193,16 +199,19 @@ class SwarmConnection:
         config: PeerConfig,
         home: Home,
         network: Network,
+        bus: Bus,
         *,
         waits: bool = False,
-        emit: Callable[[Event], None] = lambda event: None,
-        mailbox: RunMailbox | None = None,
+        remote: Remote = NO_REMOTE,
     ) -> None:
-        self._config, self._home, self._network, self._waits, self._emit = config, home, network, waits, emit
+        self._config = config
+        self._home = home
+        self._network = network
+        self._bus = bus
+        self._waits = waits
+        self._remote = remote
         self._needs_peers = False
         """this peer has no state of the run to begin with"""
-        self._mailbox = mailbox
-        self._depositing: asyncio.Task[None] | None = None
         self._book = AddressBook(home, me=network.peer_id)
         self._initial_maddrs: list[str] = []
         self._nearby: NearbyPeers | None = None
@@ -256,7 +265,7 @@ class SwarmConnection:
         known = [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs] if is_resumed else []
         self._initial_maddrs = list(dict.fromkeys([*wanted, *known]))
         self._needs_peers = bool(wanted) and not has_state
-        self.own_relay = OwnRelay(config, home, run_id if run is None else run.run_id, self._emit)
+        self.own_relay = OwnRelay(config, home, run_id if run is None else run.run_id, self._bus.emit)
         attempts = [config.listen] if config.listen else list(listen_choices(home.listen_port))
         for attempt, listen in enumerate(attempts):
             try:
@@ -289,7 +298,7 @@ class SwarmConnection:
             if is_new_run:  # its line for friends would not work; other peers keep trying
                 raise
             if is_for_group:
-                self._emit(Warning("your group's rendezvous peer does not answer; members join when it is back"))
+                self._bus.emit(Warning("your group's rendezvous peer does not answer; members join when it is back"))
 
     async def _dial(self, wanted: list[str], listen: list[str], run_id: str | None) -> list[str]:
         """Link to the first peers, and return their ids. `wanted`: the addresses in the join command."""
@@ -298,69 +307,42 @@ class SwarmConnection:
         if self._config.mdns == "on":
             self._nearby = NearbyPeers(self._network, listen, maddrs, run_id)
             self._nearby.start()
-        if self._mailbox is not None:
-            await self._mailbox.look()
-            if reason := endpoint.membership.reason_to_leave(endpoint.peer_id, is_alone=False):
-                raise join.not_admitted(reason)
-            maddrs += [maddr for maddr in self._mailbox.online_members.values() if maddr not in maddrs]
-        if not self._needs_peers or self._can_start_from_mailbox():
+        maddrs += [maddr for maddr in await self._remote.look() if maddr not in maddrs]
+        if not self._needs_peers or self._remote.can_start_newcomer():
             answered = await join.try_once(endpoint, maddrs, named=wanted) if maddrs else []
             if not answered and endpoint.membership.has_key_refused:
-                self._emit(Warning(KEY_REFUSED))
+                self._bus.emit(Warning(KEY_REFUSED))
             return answered
         try:
             deadline_s = join.FIRST_TRY_S if self._waits else self._config.join_timeout_s
             return await join.connect(endpoint, maddrs, deadline_s=deadline_s)
         except NobodyAnswers as error:
-            if self._mailbox is not None and self._mailbox.refusal:
-                raise join.not_admitted(self._mailbox.refusal) from None
+            if self._remote.refusal:
+                raise join.not_admitted(self._remote.refusal) from None
             has_answered = error.why == join.HAS_NO_RUN or MUST_UPDATE in error.why
             advice = "" if has_answered else await self.own_relay.join_advice(self._network.relayed_links)
             if not self._waits:
                 error.do = advice or error.do
                 raise
-        self._emit(Activity("waiting", f"for the peer that invited you; {advice}" if advice else WAITING))
+        self._bus.emit(Activity("waiting", f"for the peer that invited you; {advice}" if advice else WAITING))
         answered = await join.connect(endpoint, maddrs, deadline_s=math.inf)
-        self._emit(Activity("starting"))
+        self._bus.emit(Activity("starting"))
         return answered
 
-    def _can_start_from_mailbox(self) -> bool:
-        run = self._mailbox.run if self._mailbox is not None else None
-        if run is None or not needs_model_from_peers(run, self._config.base):
-            return run is not None
-        snapshot = self._mailbox.snapshot if self._mailbox is not None else None
-        return snapshot is not None and has_model_files(snapshot, run)
-
-    async def use_mailbox(self, run: RunConfig, folder: Path) -> None:
-        """Collect what the mailbox has, and deposit from now on. Raises JoinError if this peer cannot start otherwise.
-        `folder`: of the run."""
-        mailbox, config = self._mailbox, self._config
-        assert mailbox is not None
-        is_online = mailbox.snapshot is not None and mailbox.snapshot.signer in self._answered  # and it is further
-        is_usable = not self._needs_peers or self._can_start_from_mailbox()
-        is_collected = await mailbox.collect(
-            run,
-            with_files=is_usable and not is_online,
-            text_bytes=text_budget_bytes(config.spare_disk, folder),
-        )
-        self._needs_peers = self._needs_peers and not is_collected
-        if self._needs_peers and not self._answered:
-            raise NobodyAnswers(
-                "no peer of the run is online, and its mailbox has not sent the model",
-                why=mailbox.problem,
-                do="repeat this command, or ask the person who sent you the line to start their peer",
-            )
-        self._depositing = asyncio.create_task(mailbox.run_forever(run))
+    async def collect_from_remote(self, run: RunConfig) -> None:
+        """Collect what the remote has. Raises JoinError if this peer can start neither from it nor from a peer."""
+        if await self._remote.collect(run, needs_state=self._needs_peers, answered=self._answered):
+            self._needs_peers = False
 
     def named_that_answered(self) -> list[str]:
         """The ids of the peers in the join command that answered at the start."""
         named = {peer_id_of(maddr) for maddr in self._config.initial_peers}
         return [peer_id for peer_id in self._answered if peer_id in named]
 
-    def open_port(self, say: Callable[[str], None]) -> None:
+    def open_port(self) -> None:
         """Ask the router to forward the port, if the user wants that. Not on the event loop."""
         if self._config.open_port and (port := self._port()) is not None:
-            self._network.open_port(port, say)
+            self._network.open_port(port, lambda text: self._bus.emit(Check("router", text, 0.0)))
 
     async def find_run(self, run_id: str | None) -> RunConfig:
         """Ask the swarm for this run, or for the one that it has. Raises JoinError."""

@@ -1,11 +1,9 @@
-"""Connects a peer's company (averaging/company.py) to its disk, its network and its mailbox."""
+"""Connects a peer's company (averaging/company.py) to its disk, its network and its remote."""
 
 import asyncio
-import dataclasses
 import logging
 import threading
 import time
-from collections.abc import Callable
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.company import CompanyRecord, LastActivePeers
@@ -18,7 +16,6 @@ from swarm.network.network import Network
 from swarm.peer.join.arrive import SwarmEntry
 from swarm.peer.join.company_file import load_company, save_company
 from swarm.peer.reports.contributor_book import read_names
-from swarm.store.model_offer import StateProgress
 from swarm.units import format_names
 
 COMPANY_POLL_S = 0.2
@@ -29,26 +26,25 @@ log = logging.getLogger(__name__)
 
 
 class CompanyKeeper:
-    def __init__(
-        self, averager: Averager, entry: SwarmEntry, network: Network, saving: Autosave, is_leaving: Callable[[], bool]
-    ) -> None:
+    def __init__(self, averager: Averager, entry: SwarmEntry, network: Network, saving: Autosave) -> None:
         self._averager = averager
         self._checkpoints = saving
         self._has_asked_for_checkpoint = False
         self._is_alone_allowed = False
         self._entry = entry
         self._network = network
-        self._is_leaving = is_leaving
+        self._is_leaving = False
         self._saved: tuple[CompanyRecord, dict[int, Holder]] | None = None
         self._saving = threading.Lock()
         self.error: HomeError | None = None
         """Why the peer must leave: it has company, and its next start would not wait for that"""
         self._deserted_at = time.monotonic()
         record = load_company(entry.store)
-        self._needs_only_mailbox = not record.peers
-        """Whether this peer knows of nobody who has trained on, unless through the mailbox"""
+        self._knows_company = bool(record.peers)
+        """Whether other peers were training when this one left."""
+        record = entry.remote.add_to_company(record, averager)
         is_removed = network.membership.is_removed
-        self.company = LastActivePeers(averager, self._with_mailbox(record), is_removed, read_names(entry.store))
+        self.company = LastActivePeers(averager, record, is_removed, read_names(entry.store))
 
     async def start(self, *, alone: bool) -> None:
         """Decide whether the peer may train, and keep its record up to date from now on. Raises HomeError."""
@@ -59,6 +55,10 @@ class CompanyKeeper:
             raise self.error
         self._averager.context.spawn(self._poll_forever())
         self._averager.context.spawn(self._save_forever())
+
+    def begin_leaving(self) -> None:
+        """Note that this peer has stopped training, or is about to. Any thread may call it."""
+        self._is_leaving = True
 
     def go_alone(self) -> None:
         """Wait no longer for absent peers. Call it on the network's event loop."""
@@ -117,55 +117,19 @@ class CompanyKeeper:
         saves_every_round = self._averager.context.retention.in_files
         return self._versions() if saves_every_round else self._checkpoints.versions
 
-    def _with_mailbox(self, record: CompanyRecord) -> CompanyRecord:
-        """Others may have continued from the mailbox, even if this peer was the last to leave."""
-        mailbox = self._entry.mailbox
-        if record.peers or mailbox is None or not self._entry.store.mailbox_found.exists() or not self._is_whole():
-            return record
-        if not mailbox.is_reachable:
-            return dataclasses.replace(record, peers=None)
-        snapshot = mailbox.snapshot
-        if snapshot is None or snapshot.signer == self._network.peer_id or not self._is_behind_mailbox():
-            return record
-        name = read_names(self._entry.store).get(snapshot.signer, "the peer that has used the mailbox last")
-        return dataclasses.replace(record, peers={snapshot.signer: name})
-
-    def _is_whole(self) -> bool:
-        """Stages leave nothing in the mailbox while they train."""
-        return len(self._averager.held()) == self._entry.run.fragments
-
-    def _progress(self) -> StateProgress:
-        states = self._averager.states()
-        tokens = sum(state.tokens for state in states) // len(states)
-        return StateProgress(rollback=states[0].control.changes.rollback_number, tokens=tokens)
-
-    def _is_behind_mailbox(self) -> bool:
-        snapshot = self._entry.mailbox.snapshot if self._entry.mailbox is not None else None
-        return snapshot is not None and snapshot.progress.is_ahead_of(self._progress())
-
-    def _has_newest_from_mailbox(self) -> bool:
-        mailbox = self._entry.mailbox
-        if mailbox is None or not mailbox.is_reachable or self._is_behind_mailbox():
-            return False
-        snapshot = mailbox.snapshot
-        if self._needs_only_mailbox and self._is_whole():
-            return True
-        is_newest = snapshot is not None and not self._progress().is_ahead_of(snapshot.progress)
-        return is_newest and snapshot is not None and snapshot.signer != self._network.peer_id
-
     def _poll(self) -> None:
         company = self.company
         directory = self._network.directory
-        mailbox = self._entry.mailbox
-        if company.is_returning and self._has_newest_from_mailbox():
+        remote = self._entry.remote
+        if company.is_returning and remote.ends_wait(self._averager, knows_company=self._knows_company):
             company.release()
         absent = company.peers.keys() - directory.alive().keys()
         is_offline = lacks_network([maddr for peer_id in absent for maddr in directory.maddrs(peer_id)])
         company.poll(
             time.time(),  # the monotonic clock stops while the computer sleeps
-            is_leaving=self._is_leaving(),
+            is_leaving=self._is_leaving,
             is_cut_off=is_offline or not self._network.daemon_alive() or self._network.daemon_silent_s >= DEAF_S,
-            has_mailbox=mailbox is not None and mailbox.is_working and self._is_whole(),
+            has_mailbox=remote.keeps_work(self._averager),
         )
         if self._is_alone_allowed:
             self.go_alone()

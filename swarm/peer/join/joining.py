@@ -1,18 +1,17 @@
 """Joins a swarm for a peer. On a terminal, a newcomer waits for the people who invited it, however long it takes."""
 
-import functools
 import math
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from pathlib import Path
 
 from swarm.config import PeerConfig
 from swarm.errors import HomeError, NotAdmitted, SwarmError
 from swarm.events import Bus, Warning
 from swarm.home.home import Home
 from swarm.network.nat.first_contact import warn_if_unreachable
+from swarm.peer.callbacks import PeerCallback
 from swarm.peer.options.kept_invitation import forget_invitation, keep_invitation
 lazy from swarm.network.access.membership import run_of_ticket
 lazy from swarm.peer.model_participant import Participant
@@ -31,14 +30,21 @@ def watch_first_contact(config: PeerConfig, bus: Bus) -> AbstractContextManager[
     return warn_if_unreachable(config.initial_peers or config.rendezvous, bus.emit, timeout_s=timeout_s)
 
 
-def join_swarm(config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None]) -> Participant:
-    """A peer that has joined, which the caller must close. `on_run`: see `BaseParticipant`. Raises SwarmError."""
+def join_swarm(config: PeerConfig, home: Home, bus: Bus, callbacks: Sequence[PeerCallback]) -> Participant:
+    """Join a run. If its peers leave meanwhile and a person is watching, wait for them and begin again.
+
+    Returns:
+        The participant that has joined. The caller must close it.
+
+    Raises:
+        SwarmError: The peer has not joined, and nothing is left to close.
+    """
     if config.initial_peers:
         keep_invitation(config, home, run_of_ticket((config.ticket or "").strip().lower()) or config.run_id)
-    waits, once_per_run = waits_for_peers(config), functools.cache(on_run)
+    waits = waits_for_peers(config)
     while True:
         try:
-            peer = Participant(config, home, bus, on_run=once_per_run, waits=waits)
+            peer = Participant(config, home, bus, callbacks, waits=waits)
             peer.join()
         except SwarmError as error:
             if isinstance(error, NotAdmitted) and config.initial_peers:

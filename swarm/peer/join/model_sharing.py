@@ -40,6 +40,7 @@ from swarm.model.base.received_base import base_layouts, wire_dtype
 from swarm.network.network import Network
 from swarm.network.transport.link import Link
 from swarm.peer.join.kept_model import has_base_digest, link_base, write_tokenizer
+from swarm.peer.join.remote import NO_REMOTE, Remote
 from swarm.store import inputs
 from swarm.store.garbage import open_objects
 from swarm.store.pull import WRONG_DIGEST, Incoming, join_files, prepare_downloads, pull_bytes, pull_file, split_files
@@ -59,14 +60,10 @@ SENDERS_TRIED = 8
 
 HeldTensors = Callable[[int], Mapping[str, torch.Tensor]]
 """fragment -> its tensors in this peer's memory, by name; none if it is not held"""
-StoredFiles = Callable[[Mapping[str, Path], str], Awaitable[bool]]
-"""Downloads the mailbox's files with these names to these paths, and returns whether it has any. The string describes
-them to the user"""
 
 
-def tensors_of(held: HeldModel) -> HeldTensors:
-    tensors = {fragment.spec.index: fragment.tensors for fragment in split_fragments(held)}
-    return lambda index: tensors.get(index, {})
+def tensors_by_fragment(held: HeldModel) -> dict[int, Mapping[str, torch.Tensor]]:
+    return {fragment.spec.index: fragment.tensors for fragment in split_fragments(held)}
 
 
 def base_blob(
@@ -128,7 +125,7 @@ class ModelReceiver:
     """Downloads the objects that a store lacks or has damaged, on the network's event loop. If no peer sends one, `say`
     gets the reasons, and the code that needs it later tries the run's own source.
 
-    A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends. `holder`
+    A base that the `home` folder has is not downloaded. The `remote` is asked for what no peer sends. `holder`
     has the lease on unfinished downloads."""
 
     def __init__(
@@ -139,12 +136,12 @@ class ModelReceiver:
         *,
         say: Callable[[str], None],
         home: Path | None = None,
-        stored: StoredFiles | None = None,
+        remote: Remote = NO_REMOTE,
         holder: str = MODEL,
     ) -> None:
         self._holder = holder
         self._home = home
-        self._stored = stored
+        self._remote = remote
         self._run = run
         self._network = network
         self._store = store
@@ -198,8 +195,9 @@ class ModelReceiver:
 
         with contextlib.suppress(OSError, HomeError):  # only chats with tools need them, and those report it
             file.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if not await self._from_peers("the owner's chat templates", fetch) and self._stored is not None:
-                await self._stored({file.name: file}, "the owner's chat templates")  # verified when they are read
+            if not await self._from_peers("the owner's chat templates", fetch):
+                # They are verified when they are read.
+                await self._remote.collect_base({file.name: file}, "the owner's chat templates")
 
     def _wanted(self, fragments: Iterable[int]) -> dict[Incoming, int | None]:
         """Each file with its fragment, which is None for the extras."""
@@ -271,7 +269,7 @@ class ModelReceiver:
         what = f"{part} ({format_bytes(file.size)})"
         if await self._from_peers(what, fetch, fragment or 0):
             return True
-        if self._stored is None or not await self._stored({file.name: file.partial}, what):
+        if not await self._remote.collect_base({file.name: file.partial}, what):
             return False
         if not (is_right := await asyncio.to_thread(file.place)):
             self._say(f"{what} in the mailbox does not match the run's digest")
@@ -295,8 +293,8 @@ class ModelReceiver:
             )
             await asyncio.to_thread(write_tokenizer, folder, files_in(content))
 
-        if not await self._from_peers("the tokenizer", fetch) and self._stored is not None:
-            await self._stored({name: folder / name for name in TOKENIZER_FILES}, "the tokenizer")
+        if not await self._from_peers("the tokenizer", fetch):
+            await self._remote.collect_base({name: folder / name for name in TOKENIZER_FILES}, "the tokenizer")
 
 
 def _has_sha256(file: Path, digest: str) -> bool:

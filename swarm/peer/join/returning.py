@@ -39,8 +39,8 @@ class ReturnWait:
             if keeper.absent_names(for_s=self._config.text_timeout_s or TEXT_TIMEOUT_S):
                 participant.network.call_soon(keeper.go_alone)
             return None
-        if participant.text_balance is not None and participant.text_balance.awaited:
-            return None  # nobody could train without that text either, and this wait has its own timeout
+        if any(callback.awaits_member() for callback in participant.callbacks):
+            return None  # Nobody could train without that member either, and that wait has its own timeout.
         is_patient = waits_for_peers(self._config) or self._config.wait_for_owner == "yes"
         return keeper.overdue(math.inf if is_patient else self._config.join_timeout_s)
 

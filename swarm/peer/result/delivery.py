@@ -38,6 +38,7 @@ from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import Digest, Strict, parse
 from swarm.peer.data.own_text import has_private_scores, shares_scores
 from swarm.peer.invitations.access_file import load_access
+from swarm.peer.participant_views import StateHolder
 from swarm.store.garbage import RunObjects, open_objects
 from swarm.store.model_bundle import (
     CHECKPOINT,
@@ -83,15 +84,12 @@ class _DeliveryOffer(Strict):
 
 
 class DeliveryObjectSource(ObjectSource):
-    """The member's side. `write_checkpoint` saves the `states` of the run that the peer is training."""
+    """The member's side. `peer` is its part in the run that it is training now."""
 
-    def __init__(
-        self, home: Home, write_checkpoint: Callable[[], object], states: Callable[[], Sequence[GlobalState]]
-    ) -> None:
+    def __init__(self, home: Home, peer: StateHolder) -> None:
         super().__init__()
         self._home = home
-        self._write_checkpoint = write_checkpoint
-        self._states = states
+        self._peer = peer
         self._packing = threading.Lock()
         self._in_memory: dict[str, dict[str, Blob]] = {}
         """For each run, what its last offer has that is in no file, by digest"""
@@ -134,9 +132,10 @@ class DeliveryObjectSource(ObjectSource):
         try:
             with contextlib.suppress(StateError):  # its weights are damaged, so the last checkpoint is the newest
                 if run.run_id == self._home.last_run_id:
-                    self._write_checkpoint()
+                    self._peer.write_checkpoint()
         except HomeError:
-            if len(states := self._states()) == run.fragments:
+            averager = self._peer.averager
+            if averager is not None and len(states := averager.states()) == run.fragments:
                 return states
         return []
 

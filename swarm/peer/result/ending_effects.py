@@ -1,6 +1,5 @@
 """Performs the actions of an ending (peer/result/ending.py) that all real peers have in common."""
 
-from swarm.mailbox.deposit import deposit_work
 from swarm.peer.participant_views import ResultHolder
 from swarm.peer.result.ending import Action, EndingEffects, EndingView
 from swarm.units import printable
@@ -25,7 +24,7 @@ class PeerEffects(EndingEffects):
         handover = self._peer.handover
         match action:
             case Action.DEPOSIT | Action.DEPOSIT_RESULT:
-                self._is_deposited = deposit_work(self._peer)
+                self._is_deposited = self._peer.entry.remote.deposit(self._peer)
             case Action.PROPOSE:
                 self._peer.retire()
             case Action.EXCHANGE if handover:

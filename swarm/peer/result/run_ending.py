@@ -6,30 +6,26 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable
 
 from swarm.config import PeerConfig
-from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.errors import HomeError, StateError
 from swarm.events import Activity, Bus, Check, Complete, Warning
-from swarm.home.home import Home
 from swarm.host import operations
 from swarm.host.program import start_words
-from swarm.peer.participant_views import ResultHolder, StateHolder
-from swarm.peer.reports.stage_map import Blocks, format_stage
+from swarm.peer.participant_views import StateHolder
+from swarm.peer.reports.stage_map import format_stage
 from swarm.peer.result.ending import Action, EndingView
 from swarm.peer.result.ending_effects import PeerEffects
 from swarm.peer.supervision.peer_signals import Interrupted, Stop
 from swarm.peer.supervision.restart import FOLLOWING_VARIABLE
 from swarm.ui.ending import ending_of, home_option
 lazy from swarm.checkpoint.scores.scorecard import Scorecard
-lazy from swarm.evaluation.online.shared_scorecard import SharedScorecard
 lazy from swarm.export.runtimes.gguf_export import ollama_options
 lazy from swarm.peer.join.company_file import missed_end_note
+lazy from swarm.peer.model_participant import Participant
 lazy from swarm.peer.result.agreement import ResultAgreement
 lazy from swarm.peer.result.whole_base import fetch_whole_base, missing_base_fragments
 lazy from swarm.peer.run_survey import absent_members
-lazy from swarm.private_data.late_texts import LateTexts
 
 QUIET_WAIT_S = 2.0
 """Shorter waits are not reported"""
@@ -45,13 +41,9 @@ def is_attended(config: PeerConfig) -> bool:
     return sys.stdout.isatty() and config.ui != "json"
 
 
-def _is_patient(config: PeerConfig) -> bool:
+def is_patient(config: PeerConfig) -> bool:
+    """Return whether the peer waits for an absent person without a time limit."""
     return is_attended(config) if config.wait_for_owner == "auto" else config.wait_for_owner == "yes"
-
-
-def text_timeout_s(config: PeerConfig) -> float:
-    """How long the peer waits for a member whose text the run needs."""
-    return config.text_timeout_s or (math.inf if _is_patient(config) else TEXT_TIMEOUT_S)
 
 
 def save_last_checkpoint(peer: StateHolder, config: PeerConfig, bus: Bus, stop: Stop) -> None:
@@ -95,32 +87,18 @@ def _others_have_same_states(peer: StateHolder) -> bool:
 class RunEnding(PeerEffects):
     """Adds scores, messages and Ctrl+C to the ending of a language model's run. Use it on the main thread."""
 
-    def __init__(
-        self,
-        peer: ResultHolder,
-        config: PeerConfig,
-        home: Home,
-        bus: Bus,
-        stop: Stop,
-        scores: SharedScorecard,
-        on_summary: Callable[[], object],
-        *,
-        late_texts: LateTexts,
-        has_model: bool,
-        blocks: Blocks,
-    ) -> None:
-        super().__init__(peer)
-        self._config = config
-        self._home = home
-        self._bus = bus
-        self._late_texts = late_texts
-        self._may_unload = has_model and not late_texts.is_own_late  # only a peer with a model can offer its text
-        self._blocks = blocks
+    def __init__(self, participant: Participant, stop: Stop) -> None:
+        super().__init__(participant)
+        handover = participant.handover
+        self._participant = participant
+        self._config = participant.config
+        self._home = participant.home
+        self._bus = participant.bus
         self._stop = stop
-        self._scores = scores
-        self._on_summary = on_summary
-        self._has_returned = peer.handover is not None and len(peer.contributors()[0]) > 1
-        self._may_be_extended = peer.handover is not None and bool(peer.handover.result.signature)
+        self._may_unload = participant.has_model and not participant.needs_model()
+        self._has_returned = handover is not None and len(participant.contributors()[0]) > 1
+        self._may_be_extended = handover is not None and bool(handover.result.signature)
+        self._card: Scorecard | None = None
         self._summarized = EndingView(None)
         self._shown: Activity | None = None
         self._exchanging_since = time.monotonic()
@@ -132,7 +110,7 @@ class RunEnding(PeerEffects):
         return dataclasses.replace(
             view,
             has_returned=self._has_returned,
-            is_patient=_is_patient(self._config),
+            is_patient=is_patient(self._config),
             stays=self._config.stay or self._awaits_extension(view.agreement),
             can_unload=self._may_unload and handover is not None and handover.can_resume,
             is_interrupted=self._stop.asked,
@@ -146,7 +124,6 @@ class RunEnding(PeerEffects):
         match action:
             case Action.SAVE:
                 save_last_checkpoint(self._peer, self._config, self._bus, self._stop)
-                self._late_texts.remember()
             case Action.FETCH_BASE:
                 self._fetch_base()
             case Action.EXCHANGE | Action.FETCH | Action.SIGN | Action.WAIT if agreement:
@@ -155,7 +132,8 @@ class RunEnding(PeerEffects):
                 with contextlib.suppress(Interrupted), self._stop.at_once():
                     super().perform(action, view)
                 if action is Action.EXCHANGE and not self._stop.asked:
-                    self._late_texts.take()
+                    for callback in self._participant.callbacks:
+                        callback.on_exchange(self._participant)
                 return
             case Action.SCORE if agreement:
                 self._score(agreement)
@@ -183,9 +161,8 @@ class RunEnding(PeerEffects):
             fetch_whole_base(self._peer.entry, self._peer.network, self._home, self._config.spare_disk, self._bus.emit)
 
     def _score(self, agreement: ResultAgreement) -> None:
-        if not agreement.is_obsolete and self._scores.begin(agreement.result.best or agreement.result.final):
-            with contextlib.suppress(Interrupted), self._stop.at_once():
-                self._scores.finish()
+        for callback in self._participant.callbacks:
+            self._card = callback.score_result(agreement) or self._card
 
     def _summarize(self, view: EndingView) -> None:
         self._summarized = view
@@ -193,15 +170,16 @@ class RunEnding(PeerEffects):
             self._bus.emit(self._summary([]))
         else:
             notes = self._notes(view.agreement, waits=view.waits_for_owner)
-            self._bus.emit(self._summary(notes, self._scores.card))
-        self._on_summary()
+            self._bus.emit(self._summary(notes, self._card))
+        for callback in self._participant.callbacks:
+            callback.on_summary(self._stop)
 
     def _rescore(self, agreement: ResultAgreement) -> None:
         self._score(agreement)
         assert self._summarized.agreement is not None
         before = self._summarized.agreement.result
         if before.signature and agreement.result.final != before.final:  # swarm status shows the last summary
-            self._bus.emit(self._summary([], self._scores.card))
+            self._bus.emit(self._summary([], self._card))
 
     def _conclude(self, agreement: ResultAgreement) -> None:
         if self._summarized.waits_for_owner and not agreement.owner_lacks_result:
@@ -243,7 +221,8 @@ class RunEnding(PeerEffects):
 
     def _absent(self, agreement: ResultAgreement) -> str:
         if agreement.is_owner:
-            return f"a peer with {format_stage(agreement.missing_fragments, self._blocks)} of the finished model"
+            layers = format_stage(agreement.missing_fragments, self._participant.blocks)
+            return f"a peer with {layers} of the finished model"
         return f"{self._name(agreement.owner)} to fetch the finished model"
 
     def _notes(self, agreement: ResultAgreement, *, waits: bool) -> list[str]:
@@ -275,7 +254,8 @@ class RunEnding(PeerEffects):
         stays = self._config.stay
         if is_whole and missing_base_fragments(peer.entry):
             notes = [*notes, "This peer lacks a part of the frozen base: export with --adapter or --base FOLDER."]
-        notes = [*notes, *self._late_texts.notes()]
+        for callback in self._participant.callbacks:
+            notes = [*notes, *callback.summary_notes()]
         return ending_of(
             peer.run,
             self._home,

@@ -21,9 +21,10 @@ from swarm.errors import ConfigError, NotAdmitted
 from swarm.host.processes import STACK_SIGNALS, STOPS, parent_check, terminate_main_thread
 from swarm.host.program import import_quickly, print_stderr
 from swarm.peer.supervision.peer_signals import on_stop_signals
+lazy from swarm.features import run_callbacks
 
-PRELOADED_MODULES = ("swarm.peer.model_participant", "swarm.evaluation.online.validator")
-"""the modules that a peer needs; they import torch, transformers and hivemind"""
+PRELOADED_MODULES = ("swarm.peer.model_participant",)
+"""The modules that the core of a peer needs. They import torch, transformers and hivemind."""
 PAUSED = 75
 """exit code of a peer that has left for a pause"""
 DONE, USAGE, STOPPED_NOW = 0, 2, 130
@@ -92,8 +93,13 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
         config = resume_config(config)
 
 
+def preloaded_modules() -> list[str]:
+    """Return the heavy modules of the core and of the features."""
+    return [*PRELOADED_MODULES, *(name for callback in run_callbacks() for name in callback.modules)]
+
+
 def load_libraries() -> None:
-    import_quickly(PRELOADED_MODULES)
+    import_quickly(preloaded_modules())
 
 
 def restart_delay_s(code: int, *, was_ready: bool, early: int) -> float | None:

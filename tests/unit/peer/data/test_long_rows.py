@@ -14,8 +14,9 @@ from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.network.wire.keys import Keypair
 from swarm.peer.data.long_rows import example_sources, longest_example, plan_long_rows, with_longest_examples
-from swarm.peer.data.training_text import open_shared_stream, open_text
+from swarm.peer.data.training_text import open_text
 from swarm.peer.post_training import sampler_of
+from swarm.shared_data.open_stream import open_shared_stream
 from swarm.train.held_model import CPU, build_held_model
 from swarm.train.memory.planner import plan_holding
 from swarm.train.step.grpo import GrpoStep
