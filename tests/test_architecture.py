@@ -1,4 +1,8 @@
-"""The rules of docs/architecture.md, kept by reading every import: who may import whom."""
+"""The rules of docs/architecture.md, which are checked by reading every import.
+
+test_state_ownership.py checks that `Averager` and `RoundContext` own their state, and swarm/test_without_features.py
+that the core runs without each feature.
+"""
 
 import ast
 import collections
@@ -12,21 +16,25 @@ from pathlib import Path
 
 import pytest
 
+from swarm.features import run_callbacks
 from swarm.home.run_store import RunStore
+from swarm.peer.callbacks import PeerCallback
 
 ROOT = Path(__file__).parent.parent
 PACKAGE = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "swarm").rglob("*.py"))}
 
-# A part may import from the rows above it, and from the parts to its left.
-LAYERS = [
-    ["version", "units", "errors", "events", "config"],
-    ["host", "home", "codec", "network", "store", "model", "data"],
-    ["averaging", "pipeline", "checkpoint", "train", "peer"],
-    ["mailbox", "groups", "shared_data", "private_data", "evaluation"],
-    ["ui", "plan", "observer", "launch", "inference", "export", "api", "cli", "__main__"],
-    ["testing"],
+# The order within the core. The optimizers stand before the checkpoints, which store their state.
+CORE = [
+    *["version", "units", "errors", "events", "config"],
+    *["host", "home", "codec", "network", "store", "model", "data"],
+    *["averaging", "pipeline", "train.optim", "checkpoint", "train", "peer"],
 ]
-# The same inside the packages that have subfolders. Files beside these may import from all of them.
+FEATURES = ["mailbox", "groups", "shared_data", "private_data", "evaluation"]
+# The tools that show a run, and those that start one or use its model.
+VIEWS = ["ui", "plan", "observer"]
+TOOLS = [*VIEWS, "launch", "inference", "export"]
+COMMANDS = ["api", "cli", "__main__"]
+# The order inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {
     "averaging": ["state", "decisions", "commits", "reduce", "round", "catch_up", "spares", "seats"],
     "data": ["base", "templates", "text", "replies", "examples", "files", "shared", "sources", "stream", "rewards"],
@@ -90,48 +98,83 @@ def imports():
     return {path: sorted(set(imports_of(tree, path))) for path, tree in trees().items()}
 
 
-NOT_YET_ORDERED = {
-    ("checkpoint", "train"),
-    ("evaluation", "export"),
-    ("evaluation", "inference"),
-    ("evaluation", "launch"),
-    ("evaluation", "ui"),
-    ("groups", "ui"),
-    ("inference", "export"),
-    ("launch", "export"),
-    ("network", "groups"),
-    ("network", "mailbox"),
-    ("peer", "evaluation"),
-    ("peer", "export"),
-    ("peer", "groups"),
-    ("peer", "launch"),
-    ("peer", "mailbox"),
-    ("peer", "private_data"),
-    ("peer", "shared_data"),
-    ("peer", "ui"),
-    ("private_data", "observer"),
-    ("private_data", "ui"),
-    ("peer", "observer"),
-}
-ROW = {part: place for place, part in enumerate(part for row in LAYERS for part in row)}
+def part_of_module(module):
+    """swarm.train.optim.muon -> train.optim, swarm.train.trainer -> train."""
+    words = module.split(".")[1:]
+    return longer if (longer := ".".join(words[:2])) in CORE else words[0]
 
 
-def test_every_part_of_the_package_has_its_layer():
-    assert {part_of(path) for path in PACKAGE} - {""} == ROW.keys(), "change LAYERS, and docs/architecture.md with it"
+def may_import(part, target):
+    """Return whether the design lets one part of the package import another."""
+    if target == part or part in ("", "testing"):
+        return True
+    if part in COMMANDS:
+        return target in [*CORE, *TOOLS, *FEATURES, "features", *COMMANDS[: COMMANDS.index(part)]]
+    if part == "features":
+        return target in [*FEATURES, "peer"]
+    if part in FEATURES:
+        return target in CORE + TOOLS
+    if part in VIEWS:
+        return target in CORE + VIEWS[: VIEWS.index(part)]
+    if part in TOOLS:
+        return target in CORE + TOOLS
+    return target in CORE[: CORE.index(part)] or (part == "peer" and target in [*TOOLS, "features"])
 
 
-@pytest.mark.slow
-def test_imports_point_to_lower_layers_only():
-    def allowed(part, target):
-        return part == "" or ROW[part] >= ROW[target] or (part, target) in NOT_YET_ORDERED
+def test_every_part_of_the_package_has_its_place():
+    parts = {*CORE, *FEATURES, *TOOLS, *COMMANDS, "features", "testing"} - {"train.optim"}
+    assert {part_of(path) for path in PACKAGE} - {""} == parts, "change the lists, and docs/architecture.md with them"
 
-    wrong = [
-        f"{name_of(path)} imports {module}"
-        for path, modules in imports().items()
-        for module in modules
-        if module.startswith("swarm.") and not allowed(part_of(path), module.split(".")[1])
-    ]
+
+@pytest.mark.parametrize(
+    ("part", "target"),
+    [
+        *((part, feature) for part in ("peer", "network", "ui", "launch") for feature in FEATURES),
+        ("mailbox", "groups"),
+        ("private_data", "cli"),
+        ("averaging", "train"),
+        ("checkpoint", "train"),
+        ("train", "export"),
+        ("train", "features"),
+        ("cli", "testing"),
+    ],
+)
+def test_the_design_forbids_an_import(part, target):
+    assert not may_import(part, target)
+
+
+def test_imports_follow_the_design():
+    """In particular, neither the core nor a tool that it uses imports a feature, and no feature imports another."""
+    wrong = []
+    for path, modules in imports().items():
+        part = part_of(path) and part_of_module(name_of(path).removesuffix(".py").replace("/", "."))
+        targets = [module for module in modules if module.startswith("swarm.")]
+        wrong += [f"{name_of(path)} imports {one}" for one in targets if not may_import(part, part_of_module(one))]
     assert wrong == []
+
+
+def test_the_core_names_no_module_of_a_feature_in_a_string():
+    """Such a name would be imported by `importlib`, or run with `python -m`."""
+    found = trees_with(rf"""["']swarm\.({"|".join(FEATURES)})\b""")
+    assert [name_of(path) for path in found if part_of(path) not in [*FEATURES, *COMMANDS]] == []
+
+
+def test_each_feature_attaches_through_one_callback_that_is_listed():
+    listed = imports()[ROOT / "swarm/features.py"]
+    assert {module.rpartition(".")[0] for module in listed if part_of_module(module) in FEATURES} == {
+        f"swarm.{feature}.callback" for feature in FEATURES
+    }
+    assert sorted(type(callback).__module__.split(".")[1] for callback in run_callbacks()) == sorted(FEATURES)
+
+
+def test_a_callback_overrides_only_hooks_and_the_core_calls_each_hook():
+    """A misspelled hook would never be called."""
+    hooks = {name for name, value in vars(PeerCallback).items() if callable(value) and not name.startswith("_")}
+    for callback in run_callbacks():
+        public = {name for name, value in vars(type(callback)).items() if callable(value) and name[0] != "_"}
+        assert public <= hooks, type(callback)
+    core = "".join(text for path, text in PACKAGE.items() if part_of(path) in CORE + TOOLS)
+    assert {hook for hook in hooks if f"callback.{hook}(" not in core} == set()
 
 
 def test_subpackages_import_in_their_order_only():
@@ -166,6 +209,7 @@ def test_the_modules_of_a_package_have_no_import_cycle(part, first, later):
         for path, modules in imports().items()
         if part_of(path) == part
     }
+    graph.pop("swarm.peer.callbacks", None)  # It imports the classes that call its hooks, but only for annotations.
     order = list(graphlib.TopologicalSorter(graph).static_order())
     assert order.index(f"swarm.{part}.{first}") < order.index(f"swarm.{part}.{later}")
 
@@ -265,7 +309,12 @@ def test_the_lowest_layer_uses_the_standard_library_and_yaml_only():
     """So that --help and mistakes on the command line do not wait for torch."""
     light = sys.stdlib_module_names | {"yaml", "swarm"}
     for path, modules in imports().items():
-        if part_of(path) in LAYERS[0] or path.stem in ("hub_answer", "installation", "pasted", "program"):
+        if part_of(path) in CORE[: CORE.index("host")] or path.stem in (
+            "hub_answer",
+            "installation",
+            "pasted",
+            "program",
+        ):
             assert {module.split(".")[0] for module in modules} <= light, name_of(path)
 
 

@@ -33,7 +33,6 @@ from swarm.peer.join.run_folder import RunChoice
 from swarm.peer.mover import Mover, MoverContext
 from swarm.peer.reports.layer_exchange import serve_blocks
 from swarm.peer.reports.report import no_work_warning
-from swarm.peer.roles import Joining
 from swarm.peer.spare_bases import SpareBases
 from swarm.store.inputs import is_received
 from swarm.train.base_cache import BaseCache
@@ -65,6 +64,8 @@ class PartBuilder:
             entry.run, network, entry.store, say=self._say, home=home.path, remote=entry.remote
         )
         self.text_needs = text_needs(entry.run, entry.store, entry.files, network.peer_id)
+        self.tentative_plan: HoldingPlan | None = None
+        """The plan that the peer's status shows while `plan` is running."""
         self.is_idle = False
         """Whether the user was warned that no peer sends work to this part."""
         self.cut_tokens = 0
@@ -72,8 +73,9 @@ class PartBuilder:
         self.saved: Checkpoint | None = None
         """The checkpoint that the part was built from, until the state is restored"""
 
-    def plan(self, choice: RunChoice, device: torch.device, joining: Joining) -> HoldingPlan:
-        """Decide which part of the model this peer will hold. Its status shows the tentative plans in `joining`."""
+    def plan(self, choice: RunChoice, device: torch.device) -> HoldingPlan:
+        """Decide which part of the model this peer will hold."""
+        self.tentative_plan = choice.plan
         if choice.plan is not None:  # it may rest on the consent for other --data
             check_keeps_text_home(choice.plan, self._config, device, self.text_needs)
             return choice.plan
@@ -92,7 +94,7 @@ class PartBuilder:
             )
 
         def announce(plan: HoldingPlan | None) -> Mapping[str, Status]:
-            joining.plan = plan
+            self.tentative_plan = plan
             network.run(network.directory.exchange_all_statuses())
             return network.directory.alive()
 

@@ -95,7 +95,7 @@ class PeerCallback:
         """The peer is about to load its model. Return a source that replaces its own files, if there is one."""
         return None
 
-    def on_text_open(self, participant: Participant, text: PeerText, stream: TextStream) -> TextStream:
+    def on_text_open(self, participant: BaseParticipant, text: PeerText, stream: TextStream) -> TextStream:
         """Return the stream from which the peer draws its batches.
 
         A stage opens its text only when it moves to the first fragment, and then on another thread."""

@@ -50,6 +50,7 @@ from swarm.peer.roles import (
     FollowingRounds,
     Holding,
     Joining,
+    Planning,
     Providing,
     Role,
     ServingResult,
@@ -194,9 +195,9 @@ class Participant(BaseParticipant, LossListener):
         """Return which part of the model this peer will hold, or None if it only collects the result."""
         if self.collects:
             return None
-        self.role = joining = Joining(choice.plan)
+        self.role = Planning(builder)
         try:
-            return builder.plan(choice, device, joining)
+            return builder.plan(choice, device)
         except DoesNotFit as error:
             if not (self.run.has_common_text and is_needed_owner(self.run, self.network.peer_id)):
                 raise
@@ -247,7 +248,7 @@ class Participant(BaseParticipant, LossListener):
         position = self.restore(
             weights, spare_disk=text.source.spare_disk(), retention=memory_mode.retention, text=text
         )
-        text.resume_at(position)
+        text.resume_at(position, longest_row=plan.longest_row, is_stage=self.is_stage)
         for callback in self.callbacks:
             callback.on_restore(self)
         precision = PrecisionCheck(

@@ -8,9 +8,11 @@ if TYPE_CHECKING:  # these import torch
     from swarm.averaging.run_view import RunView
     from swarm.averaging.state.credit import Credit
     from swarm.config import RunConfig
+    from swarm.events import Bus
     from swarm.network.network import Network
     from swarm.network.wire.records import Status
     from swarm.peer.join.arrive import SwarmEntry
+    from swarm.peer.phase import PeerPhase
     from swarm.peer.result.handover import Handover
 
 
@@ -20,8 +22,11 @@ class StateHolder(Protocol):
     run: RunConfig
     entry: SwarmEntry
     network: Network
+    bus: Bus
     averager: Averager | None
 
+    @property
+    def phase(self) -> PeerPhase: ...
     @property
     def is_saved(self) -> bool: ...
 

@@ -3,23 +3,21 @@
     Joining -+-> Connecting                   a rendezvous peer
              +-> ServingResult                it has started with the result of a complete run
              +-> Collecting                   an owner that trains nothing
-             +-> Holding -> Ready -> Training
+             +-> Planning -> Holding -> Ready -> Training
 
 A peer keeps its role when the run ends, since it still needs its model for scores and for newcomers.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from swarm.peer.assemble import PartBuilder
 from swarm.peer.mover import Mover
 from swarm.train.held_model import HeldModel
 from swarm.train.memory.memory_planner import HoldingPlan
-
-if TYPE_CHECKING:
-    from swarm.peer.assemble import PartBuilder
 
 
 class Role:
@@ -43,6 +41,16 @@ class Joining(Role):
 
     def span(self) -> list[int] | None:
         return list(self.plan.fragment_span) if self.plan is not None else None
+
+
+@dataclass
+class Planning(Role):
+    """The role of a joining peer while it finds out which fragments no other newcomer is about to take."""
+
+    builder: PartBuilder
+
+    def span(self) -> list[int] | None:
+        return Joining(self.builder.tentative_plan).span()
 
 
 class Connecting(Role):

@@ -17,6 +17,7 @@ lazy from swarm.data.base.text_stream import TextStream
 lazy from swarm.peer.data.peer_text import PeerText
 lazy from swarm.peer.data.text_source import TextSource
 lazy from swarm.peer.model_participant import Participant
+lazy from swarm.peer.participant import BaseParticipant
 lazy from swarm.private_data.late_texts import LateTexts
 lazy from swarm.private_data.member_text import MemberText
 lazy from swarm.private_data.text_balance import TextBalance
@@ -64,7 +65,7 @@ class PrivateDataCallback(PeerCallback):
         self.text = MemberText(participant.entry, participant.bus)
         return None
 
-    def on_text_open(self, participant: Participant, text: PeerText, stream: TextStream) -> TextStream:
+    def on_text_open(self, participant: BaseParticipant, text: PeerText, stream: TextStream) -> TextStream:
         if self.text is not None:
             return self.text.declare_and_pace(text, stream)
         run = participant.run

@@ -13,11 +13,13 @@ from simulators.forked import Forked
 from swarm.cli.support.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 from swarm.config import PeerConfig
 from swarm.events import Bus, Event
+from swarm.features import run_callbacks
 from swarm.home.address_key import with_key
 from swarm.home.home import Home
 from swarm.home.saved_run import share_local_paths
 from swarm.peer.model_participant import Participant
 from tests.cheap_peers import cheap_peer, cheap_peers
+from tests.features import OnStep
 from tests.waiting import PATIENCE
 from tests.waiting import wait_until as wait_until
 
@@ -156,7 +158,7 @@ class InProcessPeer:
         self._closing = contextlib.ExitStack()
 
     def join(self) -> None:
-        participant = Participant(self.config, self.home, self.bus, on_step=self._on_step)
+        participant = Participant(self.config, self.home, self.bus, [*run_callbacks(), OnStep(self._on_step)])
         participant.join()
         self.participant = participant
         _HOMES[participant.network.peer_id] = self.home.path

@@ -18,6 +18,7 @@ from swarm.network.wire.maddr import through
 from swarm.observer import Observer
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.join.arrive import KEY_REFUSED
+from tests.features import start_rendezvous
 from tests.swarm.network_support import LOOPBACK, OTHER_RUN, PATIENCE_S, RUN, call, key_of, until
 from tests.swarm.support import peers_in_process, write_run
 
@@ -205,7 +206,7 @@ def test_no_key_is_inherited_and_remembered(join, tmp_path):
 @pytest.mark.nightly
 def test_key_works_through_a_rendezvous_peer_that_never_has_it(join, nets, folder, tmp_path):
     meeting = nets.make("rendezvous")
-    meeting.run(meeting.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[]))
+    meeting.run(start_rendezvous(meeting, folder=folder, listen=LOOPBACK, announce=[]))
     owner = join("owner", new_swarm=True, run=str(write_run(tmp_path)), rendezvous=meeting.maddrs)
     ready = next(event for event in owner.events if isinstance(event, Ready))
     forwarded = through(meeting.maddrs[0], ready.peer_id)

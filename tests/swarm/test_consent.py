@@ -119,7 +119,7 @@ def has_chunks(home):
 def test_neither_the_running_owner_nor_a_member_nor_the_mailbox_sends_a_deleted_row(friends, tmp_path):
     group = friends()
     owner, lines = group.owner, [group.invitation() | {"join_timeout_s": 2.0} for _ in range(2)]
-    mailbox = owner.participant.entry.mailbox
+    mailbox = owner.participant.entry.remote.mailbox
     owner.participant.write_checkpoint()
     wait_until(lambda: mailbox.snapshot and mailbox.snapshot.group("text"), timeout_s=WAIT_S, what="the deposit")
     ada = group.join("ada", **lines[0] | {"join_timeout_s": 60.0})
@@ -147,7 +147,7 @@ def test_the_mailbox_is_told_of_a_row_that_was_deleted_while_the_owner_was_away(
     group = friends()
     owner, line = group.owner, group.invitation()
     train(owner)
-    assert owner.participant.network.run(owner.participant.entry.mailbox.flush(owner.participant.run))
+    assert owner.participant.network.run(owner.participant.entry.remote.mailbox.flush(owner.participant.run))
     owner.close()
     delete_a_line(tmp_path / "text.txt")
     if command == "start":

@@ -34,7 +34,7 @@ MB = 1024 * 1024
 
 def start_rendezvous(nets, name="rendezvous", listen=LOOPBACK):
     network = nets.make(name)
-    network.run(network.start_as_rendezvous(folder=nets._folder, listen=listen, announce=[]))
+    network.run(start_rendezvous(network, folder=nets._folder, listen=listen, announce=[]))
     return network
 
 

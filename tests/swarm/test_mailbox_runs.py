@@ -91,8 +91,13 @@ class Friends:
         self._make, self._folder = make, folder
         self.store, self.rendezvous = MailboxStore(folder / "mailbox", quota), nets.make("rendezvous")
         self.rendezvous.run(
-            self.rendezvous.start_as_rendezvous(
-                folder=nets._folder, listen=LOOPBACK, announce=[], mailbox=self.store, mailbox_owners=owners
+            start_rendezvous(
+                self.rendezvous,
+                folder=nets._folder,
+                listen=LOOPBACK,
+                announce=[],
+                mailbox=self.store,
+                mailbox_owners=owners,
             )
         )
         file = write_private_run(folder, changes)
@@ -151,7 +156,7 @@ def test_a_mailbox_that_is_found_on_a_full_disk_is_recorded_once_there_is_room(f
 def test_a_killed_peers_work_and_the_owners_changes_reach_a_friend_who_has_met_nobody(friends):
     group = friends()
     owner, line, bobs_line = group.owner, group.invitation(), group.invitation()
-    tips, mailbox = train(owner), owner.participant.entry.mailbox
+    tips, mailbox = train(owner), owner.participant.entry.remote.mailbox
     tokens = owner.participant.swarm_tokens()
     wait_until(lambda: mailbox.snapshot and mailbox.snapshot.progress.tokens >= tokens, timeout_s=WAIT_S, what="it")
     owner.close()  # without a last deposit
@@ -176,7 +181,7 @@ def test_a_killed_peers_work_and_the_owners_changes_reach_a_friend_who_has_met_n
         group.join("ada", **line)
     owner = group.join("owner")
     assert deposit_work(owner.participant)
-    assert owner.participant.entry.mailbox.snapshot.signer == owner.participant.network.peer_id
+    assert owner.participant.entry.remote.mailbox.snapshot.signer == owner.participant.network.peer_id
 
 
 @pytest.mark.nightly
@@ -276,7 +281,7 @@ def test_a_model_from_a_folder_waits_in_the_mailbox_until_the_run_is_complete(fr
     ada.participant.start_averaging()
     train(ada)
     digests = [state.digest for state in ada.participant.averager.states()]
-    assert deposit_work(ada.participant) and not ada.participant.entry.mailbox.snapshot.group("model")
+    assert deposit_work(ada.participant) and not ada.participant.entry.remote.mailbox.snapshot.group("model")
     ada.close()
     owner = group.join("owner", **options).participant
     assert owner.is_complete()
@@ -286,5 +291,5 @@ def test_a_model_from_a_folder_waits_in_the_mailbox_until_the_run_is_complete(fr
 def test_a_base_leaves_room_for_checkpoints_and_the_owner_is_told_if_it_does_not_fit(friends, tmp_path, monkeypatch):
     monkeypatch.setattr(base_files, "RESERVED_CHECKPOINTS", 10**6)
     owner = friends(changes=adapted(tmp_path / "model")).owner
-    assert deposit_work(owner.participant) and owner.participant.entry.mailbox.is_working
+    assert deposit_work(owner.participant) and owner.participant.entry.remote.mailbox.is_working
     assert "only while a peer is online: the mailbox is full" in warnings(owner)

@@ -13,6 +13,7 @@ from swarm.mailbox.invitation_uses import AWAITS_OWNER, InvitationUses
 from swarm.mailbox.owner_mailbox import _invite_deputy
 from swarm.mailbox.store import MailboxStore
 from swarm.network.access.tickets import Ticket, encode
+from tests.features import start_rendezvous
 from tests.swarm.network_support import LOOPBACK, key, key_of
 from tests.unit.cli.test_add_text import Owner
 

@@ -6,6 +6,7 @@ from swarm.errors import NobodyAnswers, PeerRefused
 from swarm.network.network import Network
 from swarm.network.transport.greeting import Mismatches
 from swarm.network.wire.maddr import through
+from tests.features import start_rendezvous
 from tests.swarm.network_support import LOOPBACK, PATIENCE_S, key_of
 
 
@@ -38,7 +39,7 @@ def start(network, folder, *initial_peers):
 
 def rendezvous(nets, folder):
     network = nets.make("rendezvous")
-    network.run(network.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[]))
+    network.run(start_rendezvous(network, folder=folder, listen=LOOPBACK, announce=[]))
     return network
 
 

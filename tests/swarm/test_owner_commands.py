@@ -11,9 +11,9 @@ from swarm.errors import NobodyAnswers, PeerRefused
 from swarm.groups.owned_group import OwnedGroup
 from swarm.home.control_socket import ControlSocket
 from swarm.inference.global_weights import from_home
-from swarm.mailbox.deposit import deposit_work
 from swarm.network.access.tickets import Ticket, encode
 from swarm.peer.result.delivery import DELIVERY, DeliveryObjectSource
+from tests.features import deposit_work
 from tests.swarm.test_mailbox_runs import friends, train, warnings, write_private_run  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -55,7 +55,7 @@ def test_a_friend_delivers_her_model_before_she_is_removed_and_only_to_the_owner
     bob.close()
     ada, tips = night_of_ada(group)
     peer = ada.participant
-    peer.entry.server.share(DELIVERY, DeliveryObjectSource(ada.home, peer.write_checkpoint, peer.averager.states))
+    peer.entry.server.share(DELIVERY, DeliveryObjectSource(ada.home, peer))
     network = (bob := group.join("bob")).participant.network
     claims = [encode(Ticket(run_id=peer.run.run_id, owner=one)) for one in (network.peer_id, peer.run.access.owner)]
     for ticket in (network.membership.ticket, *claims, "x"):

@@ -25,7 +25,7 @@ def test_training_that_no_round_took_is_committed_once_after_a_restart(
             wait_until(lambda: before.trainer.tokens > 0, timeout_s=60, what="a step")
             before.leave()
             trained = before.trainer.tokens
-            position = before.role.stream.position()
+            position = before.text.position()
             drifts = [ledger.unfinished().drift for ledger in before.averager.ledgers().values()]
             steps = before.trainer.fragment_optimizers()[0].steps
             first.close()
@@ -34,7 +34,7 @@ def test_training_that_no_round_took_is_committed_once_after_a_restart(
         second = make(tmp_path / "home")
         second.join()
         after = second.participant
-        assert after.role.stream.position() == position
+        assert after.text.position() == position
         for ledger, drift in zip(after.averager.ledgers().values(), drifts, strict=True):
             assert ledger.pending_tokens == trained
             assert drift.any() and torch.allclose(ledger.unfinished().drift, drift, atol=1e-7)

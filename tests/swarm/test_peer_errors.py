@@ -18,6 +18,7 @@ from swarm.config import PeerConfig, canonical_json
 from swarm.config.packing import pack_config
 from swarm.errors import JoinError
 from swarm.events import Bus
+from swarm.features import run_callbacks
 from swarm.home.address_key import key_in, with_key
 from swarm.home.home import Home
 from swarm.network.discovery import join
@@ -208,7 +209,7 @@ def test_a_clock_that_is_10_s_off(
     config = PeerConfig(home=str(tmp_path), initial_peers=running.maddrs, listen=[LOOPBACK], device="cpu")
     monkeypatch.setattr(base, "Network", functools.partial(base.Network, clock=lambda: time.time() + off_s))
     with Home.open(tmp_path) as home, pytest.raises(JoinError, match="clock is 10 s") as caught:
-        Participant(config, home, Bus()).join()
+        Participant(config, home, Bus(), run_callbacks()).join()
     assert "timedatectl" in caught.value.do
 
 

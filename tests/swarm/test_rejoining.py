@@ -11,6 +11,7 @@ from swarm.cli import remove
 from swarm.config import PeerConfig
 from swarm.errors import JoinError, NobodyAnswers
 from swarm.events import Bus
+from swarm.features import run_callbacks
 from swarm.home.home import Home
 from swarm.network.discovery import join
 from swarm.peer.invitations.invitation import invite_line
@@ -98,7 +99,7 @@ def test_a_friend_keeps_the_invitation_and_waits_for_an_owner_who_comes_and_goes
         owners[0].close()
         mine = {"home": str(home.path), "listen": ["/ip4/127.0.0.1/tcp/0"], "device": "cpu", "threads": 1}
         with pytest.raises(NobodyAnswers, match="to start their peer, then repeat this command"):
-            joining.join_swarm(PeerConfig(**mine, **line, join_timeout_s=1), home, bus, on_run=lambda folder: None)
+            joining.join_swarm(PeerConfig(**mine, **line, join_timeout_s=1), home, bus, run_callbacks())
 
         def bring_the_owner_back(event):
             events.append(event)
@@ -116,7 +117,7 @@ def test_a_friend_keeps_the_invitation_and_waits_for_an_owner_who_comes_and_goes
         monkeypatch.setattr(TextFetcher, "fetch_manifest", lose_the_owner)
         monkeypatch.setattr("sys.stdout", Terminal())
         bus.listen(bring_the_owner_back)
-        friend = joining.join_swarm(with_kept_invitation(PeerConfig(**mine), home), home, bus, on_run=lambda _: None)
+        friend = joining.join_swarm(with_kept_invitation(PeerConfig(**mine), home), home, bus, run_callbacks())
         friend.close()
         assert friend.run.run_id == owners[0].participant.run.run_id and len(owners) == 3
         assert any("left while this one joined" in event.text for event in events if event.kind == "warning")

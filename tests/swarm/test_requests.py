@@ -23,6 +23,7 @@ from swarm.network.transport.direct_streams import open_stream
 from swarm.network.transport.endpoint import PROTOCOL
 from swarm.network.transport.greeting import write_greeting
 from swarm.network.transport.link import Link
+from tests.features import start_rendezvous
 from tests.swarm.network_support import LOOPBACK, PATIENCE_S, key
 from tests.swarm.support import peers_in_process, write_run
 
@@ -108,7 +109,7 @@ def test_peer_of_a_run_answers_nothing_without_the_key_or_a_ticket(nets, tmp_pat
 
         assert not stranger.run(attach())
 
-        board = network.run(network.serve_board(Board(only_owner=network.peer_id)))
+        board = network.run(Board(only_owner=network.peer_id).start(network))
         assert board._methods.keys() == {"hello"} | GROUP
         own_group = Ticket(run_id=GROUP_ID, owner=STRANGER.peer_id)
         invitation = own_group.grant(STRANGER, "member", STRANGER.peer_id, date=2**31, uses=1)
@@ -121,7 +122,7 @@ def test_peer_of_a_run_answers_nothing_without_the_key_or_a_ticket(nets, tmp_pat
 @pytest.mark.slow
 def test_rendezvous_peer_only_connects_without_a_ticket(nets, folder, tmp_path):
     meeting, mailbox = nets.make("rendezvous"), MailboxStore(tmp_path / "mailbox", 10**7)
-    meeting.run(meeting.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[], mailbox=mailbox))
+    meeting.run(start_rendezvous(meeting, folder=folder, listen=LOOPBACK, announce=[], mailbox=mailbox))
     assert meeting.endpoint._methods.keys() <= {"hello"} | CONNECTING | MAILBOX
     others_ticket = encode(Ticket(run_id="diary-0123456789ab", owner=key("owner").peer_id))
     requests = {method: {"piece": "0" * 32, "size": 1} for method in MAILBOX}

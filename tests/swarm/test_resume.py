@@ -18,7 +18,7 @@ from swarm.errors import HomeError
 from swarm.events import Validation
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import saved_runs
-from swarm.peer import process
+from swarm.peer import views
 from swarm.store.transfer import Patience
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 from tests.unit.store.support import file_of
@@ -275,7 +275,7 @@ def test_a_resumed_peer_shows_the_first_and_the_newest_validation(run_peer, tmp_
     write_validations(RunStore.of(home, run.run_id), ValidationRecord("text", curve[0], curve[-1], curve[-1], curve))
 
     screen = mock.Mock()
-    monkeypatch.setattr(process, "make_ui", lambda *_, **__: screen)
+    monkeypatch.setattr(views, "make_ui", lambda *_, **__: screen)
     assert run_peer("--ui", ui, *options)[0] == 0
     events = [call.args[0] for call in screen.call_args_list]
     assert [event.swarm_tokens for event in events if isinstance(event, Validation)] == shown

@@ -83,7 +83,7 @@ def test_a_friend_needs_no_text_and_passes_it_on_after_the_starter_has_left(make
     first.close()
 
     third = join(make, tmp_path / "third", friend)
-    third.participant.shared_text.start()
+    shared_text(third.participant).start()
     wait_until(lambda: chunks_of(third).is_complete, timeout_s=WAIT_S, what="all text from the friend")
 
 
@@ -139,7 +139,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
     honest = join(make, tmp_path / "honest", first)
     wait_until(lambda: chunks_of(honest).is_complete, timeout_s=WAIT_S, what="all text")
     honest.close()
-    first.participant.shared_text._store.compressed = lambda chunk: zlib.compress(b"x" * chunk.size)
+    shared_text(first.participant)._store.compressed = lambda chunk: zlib.compress(b"x" * chunk.size)
 
     misled = make(tmp_path / "friend", initial_peers=first.maddrs, data=None, join_timeout_s=5.0)
     with pytest.raises(JoinError, match="no peer has sent the shared text") as caught:
@@ -165,7 +165,7 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
     lost, damaged = store.manifest.sources["data"].train[:2]
     (store.folder / f"{lost.digest}.chunk").unlink()
     (store.folder / f"{damaged.digest}.chunk").write_bytes(b"damaged")
-    asked, origin = [], first.participant.shared_text._store
+    asked, origin = [], shared_text(first.participant)._store
     send = origin.compressed
     origin.compressed = lambda chunk: asked.append(chunk) or send(chunk)
     train(join(make, tmp_path / "friend", first))
@@ -236,7 +236,7 @@ def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
     friend = join(make, tmp_path / "friend", first, data=str(tmp_path / "mine"))
     assert said(friend, Check, "own text")[0].endswith("is added to the shared text, and is not sent to others")
     train(friend)
-    assert friend.participant.role.stream.position()["own_rows"]["0/data"] > 0
+    assert friend.participant.text.position()["own_rows"]["0/data"] > 0
     friend.close()
     assert not said(join(make, tmp_path / "friend", first), Check, "own text"), "the line without --data takes it back"
 

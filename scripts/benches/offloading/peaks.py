@@ -27,8 +27,10 @@ from swarm.config import PeerConfig, load_run
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.events import Bus, Event, Warning
+from swarm.features import run_callbacks
 from swarm.home.home import Home
 from swarm.host.hardware.memory import CUDA_BYTES
+from swarm.peer.callbacks import PeerCallback
 from swarm.peer.model_participant import Participant
 from swarm.plan.needs import MachineMemory, fewest_machines
 from swarm.testing.gpu.meter import meter
@@ -120,12 +122,16 @@ def measure(folder: Path, name: str, layers: int, length: int) -> None:
     def plan(selector: MemoryModeSelector, part: tuple[int, int], why: str) -> HoldingPlan:
         return replace(selector._planner, memory_mode=mode).plan_span(part, why, least=0)
 
+    class RecordLosses(PeerCallback):
+        def on_step(self, loss: float, tokens: int) -> None:
+            losses.append(loss)
+
     with (
         mock.patch.object(MemoryModeSelector, "best", plan),
         mock.patch.object(Gate, "may_read", lambda gate: not losses),
         Home.open(options.home) as home,
     ):
-        peer = Participant(options, home, bus, on_step=lambda loss, tokens: losses.append(loss))
+        peer = Participant(options, home, bus, [*run_callbacks(), RecordLosses()])
         try:
             with measured() as phases["loading"]:
                 peer.join()

@@ -3,7 +3,7 @@
 import asyncio
 import functools
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.config.texts import balances_texts
 from swarm.data.base.text_stream import TextStream
@@ -20,10 +20,8 @@ from swarm.peer.data.text_consent import allows_stages
 from swarm.peer.data.text_source import TextSource
 from swarm.peer.data.text_watch import PassCounter, TextWatch
 from swarm.peer.join.run_folder import is_text_origin
+from swarm.peer.participant import BaseParticipant
 from swarm.store.models import stored_progress
-
-if TYPE_CHECKING:
-    from swarm.peer.model_participant import Participant
 
 TEXT_STATUS_S = 0.2
 SMALL_TEXT_BYTES = 5_000_000
@@ -36,7 +34,7 @@ class PeerText:
     Only a peer that serves the first fragment draws text. Other stages need none of the seconds and the memory that
     opening takes, but they may come to serve the first fragment later."""
 
-    def __init__(self, participant: Participant, source: TextSource) -> None:
+    def __init__(self, participant: BaseParticipant, source: TextSource) -> None:
         self.source = source
         self.cut_tokens = 0
         """This has the meaning of `TextPace.cut_tokens`."""
@@ -51,6 +49,8 @@ class PeerText:
             others = functools.partial(reports_of_others, participant.network)
             self._division = Division(participant.network.peer_id, others, start_key=start_key)
         self._saved_position: dict[str, Any] = {}
+        self._longest_row = 0
+        self._is_stage = False
         self._stream: TextStream | None = None
         self._is_reader = False
         self._key = ""
@@ -62,9 +62,17 @@ class PeerText:
 
     # -- The stream ---------------------------------------------------------------------------------------------------
 
-    def resume_at(self, position: dict[str, Any]) -> None:
-        """Let the stream begin at this position from a checkpoint."""
+    def resume_at(self, position: dict[str, Any], *, longest_row: int, is_stage: bool) -> None:
+        """Say how the stream is to be opened.
+
+        Args:
+            position: Where the peer was in the text at its last checkpoint.
+            longest_row: The tokens of the longest row for which the peer has memory, as in `open_text`.
+            is_stage: Whether the peer holds only a part of the model, and so sends its rows to others.
+        """
         self._saved_position = position
+        self._longest_row = longest_row
+        self._is_stage = is_stage
 
     @property
     def is_open(self) -> bool:
@@ -81,7 +89,7 @@ class PeerText:
 
     async def open_async(self) -> TextStream:
         """Do the same as `open`, without blocking the event loop."""
-        return self._stream or await asyncio.to_thread(self.open)
+        return self.open() if self.is_open else await asyncio.to_thread(self.open)
 
     def position(self) -> dict[str, Any]:
         """Return where this peer is in the text, for a checkpoint. It is empty if the text was never opened."""
@@ -94,10 +102,8 @@ class PeerText:
 
     def _open_stream(self) -> TextStream:
         participant = self._participant
-        assert participant.plan is not None
         self._is_reader = True
-        longest_row = participant.plan.longest_row
-        stream = self.source.open_stream(self._saved_position, division=self._division, longest_row=longest_row)
+        stream = self.source.open_stream(self._saved_position, division=self._division, longest_row=self._longest_row)
         if self._may_be_memorized():
             self._passes = PassCounter(self.source.measure_own() or 1, self._bus.emit)
         for callback in participant.callbacks:
@@ -158,7 +164,7 @@ class PeerText:
         if files is None or not file_sources(run):
             return
         is_origin = is_text_origin(store)
-        is_sent = self._participant.is_stage and allows_stages(store)
+        is_sent = self._is_stage and allows_stages(store)
         if (summary := files.summary()) and (not self._is_shared or (is_sent and not is_origin)):
             readers = "; peers that hold later parts of the model can read them" if is_sent else ""
             self._bus.emit(Check("text", f"{summary}{readers}", round(time.monotonic() - began, 1)))

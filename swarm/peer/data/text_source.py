@@ -1,7 +1,7 @@
 """Where a peer's batches come from. A feature can replace its own files through `PeerCallback.prepare_text`."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.data.base.sample import Sample
 from swarm.data.base.text_stream import TextStream
@@ -10,9 +10,7 @@ from swarm.data.shared.pass_split import ReadingReports
 from swarm.data.sources.text_size import measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.peer.data.training_text import open_text, vocabulary_of
-
-if TYPE_CHECKING:
-    from swarm.peer.participant import BaseParticipant
+from swarm.peer.participant import BaseParticipant
 
 
 class TextSource:

@@ -3,20 +3,17 @@
 import asyncio
 import contextlib
 import time
-from typing import TYPE_CHECKING
 
 from swarm.events import Check
 from swarm.network.discovery import join
 from swarm.peer.invitations.join_command import JoinCommand
+from swarm.peer.participant_views import ResultHolder
 from swarm.peer.phase import PeerPhase
-
-if TYPE_CHECKING:
-    from swarm.peer.participant import BaseParticipant
 
 REACHABILITY_CHECK_S = 15.0
 
 
-async def stay_findable(participant: BaseParticipant, join_command: JoinCommand) -> None:
+async def stay_findable(participant: ResultHolder, join_command: JoinCommand) -> None:
     """Run on the network's event loop until it ends."""
     network = participant.network
     connection = participant.entry.connection
@@ -35,7 +32,7 @@ async def stay_findable(participant: BaseParticipant, join_command: JoinCommand)
                 await join.publish_run(network.dht, participant.run, list(network.directory.alive()), network.peer_id)
 
 
-def _admit_contributors(participant: BaseParticipant) -> None:
+def _admit_contributors(participant: ResultHolder) -> None:
     """Catching up can bring contributors that the stored run did not know, and who have no key yet."""
     keys = participant.network.membership.keys
     view = participant.run_view

@@ -26,11 +26,11 @@ from swarm.events import Bus, Validation
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.network.wire.records import Tip
-from swarm.peer.join.model_sharing import tensors_of
 from swarm.peer.post_training import find_reward
 from swarm.train.memory.memory_planner import planner_of
 from swarm.ui.ending import ending_of
 from swarm.ui.scorecard_text import OTHER_ROWS, verdict_line
+from tests.features import tensors_of
 from tests.unit.inference.support import adapted, make_home, make_weights, moved
 from tests.unit.post_training.support import write_rows
 

@@ -98,7 +98,11 @@ def test_an_interrupted_scorecard_keeps_its_rows(tmp_path, weights):
 def test_a_stop_ends_the_baseline_at_the_next_pass_and_the_next_start_continues_it(tmp_path, monkeypatch):
     peer, passes, predict = Peer(tmp_path, make_weights(tmp_path)), [], measurement.predictions_of
     monkeypatch.setattr(measurement, "predictions_of", lambda *args: passes.append(len(args[1])) or predict(*args))
-    with Validator(peer, should_stop=lambda: len(passes) == 2) as validator:
+
+    class StopAfterTwoPasses:
+        asked = property(lambda self: len(passes) == 2)
+
+    with Validator(peer, stop=StopAfterTwoPasses()) as validator:
         validator.finish()
     assert len(passes) == 2
     (first,) = peer.train()

@@ -31,12 +31,12 @@ from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.inference.local_model import LocalModel
-from swarm.peer.join.model_sharing import tensors_of
 from swarm.peer.result.own_result import result_of
 from swarm.peer.result.result_file import save_result
 from swarm.store.models import Wanted
 from swarm.train.memory.memory_planner import planner_of
 from swarm.ui.ending import ending_of, held_out_summary
+from tests.features import tensors_of
 from tests.unit.inference.support import GPTJ, make_home, make_weights, moved, recipe
 
 

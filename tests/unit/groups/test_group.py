@@ -15,6 +15,7 @@ from swarm.cli import follow, invite, service
 from swarm.cli import group as group_command
 from swarm.config import PeerConfig
 from swarm.errors import BadMessage, ConfigError, NotAdmitted, PeerRefused
+from swarm.events import Bus
 from swarm.groups import follower
 from swarm.groups.announcer import Announcer
 from swarm.groups.board import MAX_GROUPS, ONLINE_S, Board
@@ -31,6 +32,7 @@ from swarm.network.wire.keys import Keypair
 from swarm.peer.options.peer_options import peer_process
 from swarm.peer.options.verbs import line_arguments
 from swarm.peer.supervision import restart
+from tests.features import start_rendezvous
 from tests.swarm.network_support import LOOPBACK
 from tests.unit.cli.test_invite import make_home
 from tests.unit.network.test_invitation_word import WORD
@@ -102,7 +104,7 @@ def test_second_member_needs_a_valid_invitation(invitation, removed, reason):
 @pytest.mark.slow
 def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(folder, nets, capsys):
     rendezvous, (path, run) = nets.make("rendezvous"), make_home(folder / "owner")
-    rendezvous.run(rendezvous.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[]))
+    rendezvous.run(start_rendezvous(rendezvous, folder=folder, listen=LOOPBACK, announce=[]))
     owner = nets.make("owner")
     owner.keypair, owner.peer_id = OWNER, OWNER.peer_id
     owner.run(owner.start(folder=folder, listen=LOOPBACK, announce=[], initial_peers=[], rendezvous=rendezvous.maddrs))
@@ -136,7 +138,7 @@ def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(fol
             assert "withdrawn" in owner.membership.admit(BO.peer_id, copy)
 
     with Home.open(path) as home:
-        owner.run(scenario(Announcer(owner, home, run, lambda: owner.maddrs, lambda event: None)))
+        owner.run(scenario(Announcer(owner, home, run, SimpleNamespace(join_maddrs=lambda: owner.maddrs), Bus())))
     assert json.loads(capsys.readouterr().out) == {
         "members": [{"name": "ada", "id": ADA.peer_id, "state": "online", "problem": "no text"}]
     }

@@ -7,6 +7,7 @@ import random
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -17,7 +18,7 @@ from swarm.averaging.gate import Gate
 from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PhaseConfig, RunConfig, TrainConfig
 from swarm.network.wire.records import PieceLimits
-from swarm.peer.data.training_text import CountedText
+from swarm.private_data.member_text import PacedStream
 from swarm.train.memory.memory_planner import planner_of
 from swarm.train.memory.microbatches import own_in_flight, steps_ahead
 from swarm.train.optim.step_size import OwnStep
@@ -316,6 +317,6 @@ def test_a_stage_overlaps_only_with_memory_for_a_second_microbatch(whole, overfl
 
 def test_rows_count_as_read_before_their_step_ends() -> None:
     counted = []
-    pacer = SimpleNamespace(choose_text=lambda: None, count=counted.append)
-    text = CountedText(SimpleNamespace(may_wait=False, next_batch=lambda rows: packed(rows=rows)), pacer)
+    pacer = mock.Mock(count=counted.append)
+    text = PacedStream(SimpleNamespace(may_wait=False, next_batch=lambda rows: packed(rows=rows)), mock.Mock(), pacer)
     assert len(text.next_batch(3)) == 3 and counted == [3 * LENGTH]

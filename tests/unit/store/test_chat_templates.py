@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import json
 import shutil
+from types import SimpleNamespace
 
 import gguf
 import pytest
@@ -26,6 +27,7 @@ from swarm.mailbox.base_files import missing_uploads, snapshot_name
 from swarm.network.wire.keys import Keypair
 from swarm.peer.join.kept_model import keep_model, keep_owner_templates
 from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, ModelReceiver
+from swarm.peer.join.remote import NO_REMOTE
 from swarm.peer.join.run_folder import resolve_base_folder
 from tests.hub_support import small_hub
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
@@ -66,14 +68,14 @@ def started(tmp_path, *, is_stored=False, templates=BOTH, **options):
     return run, store
 
 
-def join(run, folder, *, base=None, stored=None, **stores):
+def join(run, folder, *, base=None, remote=NO_REMOTE, **stores):
     """The friend's tokenizer for training, after she has asked the peers with these stores."""
     object_sources = {
         name: ModelObjectSource(run, dict, base=str(one.objects), store=one) for name, one in stores.items()
     }
     folder.mkdir(exist_ok=True)
     found = resolve_base_folder(run, store := RunStore(folder), None)
-    receiver = ModelReceiver(run, Swarm(MODEL, **object_sources), store, say=print, stored=stored)
+    receiver = ModelReceiver(run, Swarm(MODEL, **object_sources), store, say=print, remote=remote)
     asyncio.run(receiver.fetch_templates(base) if base else receiver.fetch(()))
     return training_tokenizer(run, rows=264, base=base or found)
 
@@ -98,7 +100,7 @@ def test_all_templates_pass_through_a_mailbox(tmp_path, is_stored):
                 path.parent.mkdir(exist_ok=True)
                 shutil.copy(source, path)
 
-    assert join(run, tmp_path / "bob", stored=from_mailbox).chat_template == BOTH
+    assert join(run, tmp_path / "bob", remote=SimpleNamespace(collect_base=from_mailbox)).chat_template == BOTH
 
 
 @pytest.mark.slow

@@ -20,12 +20,13 @@ from swarm.home.run_store import RunStore
 from swarm.inference.swarm_download import fetch_model
 from swarm.network.wire.keys import Keypair
 from swarm.peer.join.kept_model import has_base_digest
-from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, ModelReceiver, tensors_of
+from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, ModelReceiver
 from swarm.peer.join.run_folder import FROM_PEERS, resolve_base_folder
 from swarm.shared_data.text_exchange import TEXT, TextFetcher, TextObjectSource
 from swarm.store import chunks, garbage, inputs, pull, server
 from swarm.store.server import Server
 from swarm.train.held_model import build_held_model
+from tests.features import tensors_of
 from tests.unit.data.shared.support import share_numbered
 from tests.unit.inference.support import adapted, make_run
 from tests.unit.store.support import flip_bit, object_names
@@ -197,7 +198,7 @@ def test_a_wrong_byte_in_the_mailbox_costs_one_chunk(starter, ada, bob, tmp_path
 
     run = starter[0]
     flip_bit(base_file(tmp_path / "bob", run, 1))
-    said = fetch(run, Swarm(MODEL), tmp_path, stored=from_mailbox)
+    said = fetch(run, Swarm(MODEL), tmp_path, remote=SimpleNamespace(collect_base=from_mailbox))
     assert "in the mailbox does not match" in said[-1] and not base_file(tmp_path, run, 1).exists()
     receive(run, swarm := Swarm(MODEL, ada=ada), tmp_path)
     assert swarm.calls["ada", "chunk"] == 1

@@ -185,9 +185,11 @@ def test_a_repeated_command_means_its_own_run(home, tmp_path):
 def test_a_paused_peer_finds_and_reads_its_run_without_torch(home):
     program = """
 import sys
-from swarm.peer import process
-home = process.Home.open(sys.argv[1], exclusive=False)
-process.Dashboard().recall(home, process.meant_run(process.PeerConfig(), home).run_id)
+from swarm.features import run_callbacks
+from swarm.peer import process, views
+run_callbacks()
+home = views.Home.open(sys.argv[1], exclusive=False)
+views.Dashboard().recall(home, views.meant_run(process.PeerConfig(), home).run_id)
 sys.exit("torch" in sys.modules)
 """
     assert run_program([sys.executable, "-c", program, home.path]).returncode == 0

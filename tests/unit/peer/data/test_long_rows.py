@@ -63,7 +63,7 @@ def batches(run, folder, *, count, size, is_added=False):
     if is_added:
         store = ChunkStore.open(folder / "chunks", write_shared_text(run, folder / "chunks"))
         stream = open_shared_stream(run, store, own=store, others=dict, warn=warnings.append, **options)
-        stream.reads_own = lambda: is_added == "own"
+        stream.reads_own = is_added == "own"
     else:
         stream = open_text(run, warn=warnings.append, **options)
     found = [stream.next_batch(size) for _ in range(count)]

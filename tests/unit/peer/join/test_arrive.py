@@ -9,6 +9,7 @@ import pytest
 
 from simulators.simulated_swarm import play
 from swarm.errors import PeerGone
+from swarm.events import Bus
 from swarm.network.nat import reachability
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.keys import Keypair
@@ -129,7 +130,7 @@ def arriving(
         rendezvous=NO_RENDEZVOUS,
         relayed_links=SimpleNamespace(relay=""),
     )
-    made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
+    made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network, Bus())
     made._answered = list(answered)
     return made, directory
 
@@ -286,7 +287,7 @@ def test_lone_peer_keeps_dialing_its_address_book() -> None:
         maddrs=["/ip4/192.168.1.5/tcp/7"],
         endpoint=Endpoint(()),
     )
-    made = SwarmConnection(SimpleNamespace(), SimpleNamespace(address_book=book), network)  # type: ignore[arg-type]
+    made = SwarmConnection(SimpleNamespace(), SimpleNamespace(address_book=book), network, Bus())
     for _ in range(2):
         assert not asyncio.run(made.refresh_reachability())
     assert met == [(ids[0], book[:2]), (ids[1], book[2:])] * 2, "with all addresses of each"
@@ -319,7 +320,7 @@ def test_reachability_is_probed_again_after_changes(monkeypatch: pytest.MonkeyPa
         rendezvous=NO_RENDEZVOUS,
         relayed_links=SimpleNamespace(relay=""),
     )
-    made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
+    made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network, Bus())
 
     def look() -> tuple[bool, str]:
         return asyncio.run(made.refresh_reachability()), network.directory.reach

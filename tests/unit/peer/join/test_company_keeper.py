@@ -7,11 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.averaging.company import THE_OWNER, UNKNOWN_FRIENDS, CompanyRecord
+from swarm.config import PeerConfig
 from swarm.errors import DiskFull
 from swarm.home.run_store import RunStore
+from swarm.mailbox.peer_mailbox import PeerMailbox
 from swarm.peer.join import company_keeper
 from swarm.peer.join.company_file import load_company, save_company
 from swarm.peer.join.company_keeper import DEAF_S, CompanyKeeper
+from swarm.peer.join.remote import NO_REMOTE
 from swarm.store.model_offer import StateProgress
 from tests.full_disk import FullDisk
 from tests.unit.averaging.test_company import IDS, ROUND_TOKENS, Room, awaited_names
@@ -57,8 +60,10 @@ class Resumed:
             daemon_alive=lambda: True,
             daemon_silent_s=0.0,
         )
-        entry = SimpleNamespace(store=self.store, mailbox=mailbox, run=SimpleNamespace(fragments=fragments))
-        self.keeper = CompanyKeeper(self.person.averager, entry, self.network, self.checkpoints, lambda: False)
+        self.context.run = SimpleNamespace(**{**vars(self.context.run), "fragments": fragments})
+        remote = NO_REMOTE if mailbox is None else PeerMailbox(mailbox, self.network, self.store, PeerConfig())
+        entry = SimpleNamespace(store=self.store, remote=remote)
+        self.keeper = CompanyKeeper(self.person.averager, entry, self.network, self.checkpoints)
         asyncio.run(self.keeper.start(alone=alone))
 
     def hear(self, bob=None):

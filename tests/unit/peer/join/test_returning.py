@@ -12,6 +12,7 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.peer.join.returning import ReturnWait
 from swarm.peer.supervision import every_gpu
+from swarm.private_data.callback import PrivateDataCallback
 
 
 class Terminal(io.StringIO):
@@ -21,7 +22,9 @@ class Terminal(io.StringIO):
 
 def waiting_peer(*, waited_s=10.0, **options):
     keeper = mock.Mock(absent_names=lambda for_s: "ada" if waited_s >= for_s else "")
-    peer = mock.Mock(company=keeper, text_balance=None, network=SimpleNamespace(call_soon=lambda call: call()))
+    peer = mock.Mock(
+        company=keeper, callbacks=[PrivateDataCallback()], network=SimpleNamespace(call_soon=lambda call: call())
+    )
     peer.entry.store.mailbox_found.exists.return_value = False
     return peer, ReturnWait(peer, PeerConfig(**options))
 
@@ -72,7 +75,7 @@ def test_friend_who_finishes_without_absent_members_does_not_train_alone():
 
 def test_wait_for_a_friends_text_keeps_its_own_timeout():
     peer, wait = waiting_peer()
-    peer.text_balance = SimpleNamespace(awaited=["ada"])
+    peer.callbacks[0].balance = SimpleNamespace(awaited=["ada"])
     assert wait.poll(may_ask=False) is None
 
 

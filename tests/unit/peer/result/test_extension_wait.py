@@ -22,10 +22,9 @@ from swarm.peer.result.ending import Action
 )
 def test_only_a_person_waits_and_only_until_the_owner_answers(monkeypatch, is_attended, changes, stays):
     monkeypatch.setattr(run_ending, "is_attended", lambda config: is_attended)
-    peer = MagicMock()
+    peer = MagicMock(config=PeerConfig(), has_model=False)
     known = {"is_owner": False, "owner": "owner", "offers": {}, "elapsed_s": 60.0, "further_tokens": 0}
     peer.handover.agreement.return_value = SimpleNamespace(**known | changes)
-    unused = {name: MagicMock() for name in ("home", "bus", "stop", "scores", "on_summary", "late_texts")}
-    ending = run_ending.RunEnding(peer, PeerConfig(), **unused, has_model=False, blocks=[])
+    ending = run_ending.RunEnding(peer, MagicMock())
     ending.perform(Action.EXCHANGE, ending.view())
     assert ending.view().stays == stays
