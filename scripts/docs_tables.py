@@ -166,7 +166,7 @@ def events_page() -> Iterator[str]:
 
 def stored_files_page() -> Iterator[str]:
     yield "# Stored files of a run"
-    yield "These are in `runs/RUN_ID/` of the [home folder](../architecture.md#stored-formats)."
+    yield "These are in `runs/RUN_ID/` of the [home folder](stored-formats.md#the-home-folder)."
     rows = []
     for entry in RunStore.entries():
         name = f"`{entry.name}/`" if isinstance(entry, Folder) else f"`{entry.name}`"

@@ -165,7 +165,8 @@ def test_the_examples_are_run_configs():
 
 
 def test_every_source_file_that_is_named_exists():
-    names = ("architecture", "reference/wire-formats", "extending", "contributing", "trust-and-limits")
+    names = ["architecture", "internals", "extending", "contributing", "trust-and-limits"]
+    names += ["reference/stored-formats", "reference/wire-formats"]
     pages = [ROOT / "docs" / f"{name}.md" for name in names]
     named = {name for page in pages for name in re.findall(r"`((?:\w+/)*[a-z_]+\.py)`", TEXTS[page])}
     assert len(named) > 40

@@ -1,4 +1,4 @@
-"""The phases of a peer in a run. docs/architecture.md has a diagram."""
+"""The phases of a peer in a run. docs/internals.md has a diagram."""
 
 from enum import IntEnum, auto
 
