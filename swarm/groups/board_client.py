@@ -48,9 +48,6 @@ async def outgoing_endpoint(
 ) -> AsyncIterator[Endpoint]:
     """An endpoint that listens nowhere. It has a temporary identity, since the user's peer may be running."""
 
-    async def as_given(peer_id: str, maddrs: list[str]) -> list[str]:
-        return maddrs
-
     keypair = Keypair(secrets.token_bytes(32))
     daemon = await start_daemon(
         keypair, folder=folder, listen=[], announce=[], accept_incoming=False, share_contacts=False
@@ -59,9 +56,7 @@ async def outgoing_endpoint(
         daemon,
         keypair.peer_id,
         clock=time.time,
-        budget=BodyBudget(limit=MAX_POST_BYTES, is_known=lambda _: False),
-        is_known=lambda _: False,
-        find_maddrs=as_given,
+        budget=BodyBudget(limit=MAX_POST_BYTES),
         membership=Membership(),
         protocol=GROUP_PROTOCOL,
         mismatches=mismatches,

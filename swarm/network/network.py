@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from swarm.config import RunConfig
-from swarm.errors import NetworkError, PeerGone
+from swarm.errors import NetworkError
 from swarm.events import Warning
 from swarm.host.processes import interruptible_result
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
@@ -35,6 +35,7 @@ from swarm.network.nat.hole_punching import HolePuncher
 from swarm.network.nat.port_mapping import PortMapping
 from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.nat.rendezvous import RENDEZVOUS_PROTOCOL, RendezvousLinks, serve_pings
+from swarm.network.run_peers import RunPeers
 from swarm.network.transport.body_budget import BodyBudget, body_limit
 from swarm.network.transport.connection_limits import raise_open_file_limit
 from swarm.network.transport.daemon import Daemon, start_daemon
@@ -43,7 +44,7 @@ from swarm.network.transport.greeting import Mismatches
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.interfaces import with_usable_addresses
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.maddr import forwarders_in, host_and_port, is_forwarded, located_forwarders
+from swarm.network.wire.maddr import host_and_port, is_forwarded, located_forwarders
 from swarm.network.wire.records import Status
 
 WATCH_S = 0.5
@@ -80,8 +81,12 @@ class Network:
         self.membership = Membership(clock=clock)
         """Decides which peers this one admits. Set what is known about the run here before `start`"""
         self.mismatches = Mismatches(emit)
-        self.keypair, self.peer_id, self.clock, self._max_upload = keypair, keypair.peer_id, clock, max_upload
-        self._budget = BodyBudget(limit=body_limit(memory_bytes), is_known=self._takes_part)
+        self.keypair = keypair
+        self.peer_id = keypair.peer_id
+        self.clock = clock
+        self.peers = RunPeers(self.peer_id, self.membership)
+        self._max_upload = max_upload
+        self._budget = BodyBudget(limit=body_limit(memory_bytes), peers=self.peers)
         self.endpoint: Endpoint
         self.dht: Dht
         self.directory: PeerDirectory
@@ -150,15 +155,14 @@ class Network:
         """
         daemon = await self._start_daemon(folder, listen, announce, accept_incoming=not observe)
         # first, so that it stops after the links that it forwards
-        outside = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given)
+        outside = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership())
         self.rendezvous = self._own(RendezvousLinks(outside, [*rendezvous, *located_forwarders(initial_peers)]))
-        self.endpoint = self._own(self._make_endpoint(daemon, PROTOCOL, self.membership, self._find_maddrs))
+        self.peers.use_rendezvous(self.rendezvous)
+        self.endpoint = self._own(self._make_endpoint(daemon, PROTOCOL, self.membership))
         outside.share_upload_limit(self.endpoint)
         identity = TlsIdentity(self.keypair, daemon.folder)
-        self.forwarded_links = self._own(
-            ForwardedLinks(self.endpoint, self.rendezvous, identity, find_forwarders=self._find_forwarders)
-        )
-        self.relayed_links = self._own(RelayedLinks(self.keypair, identity, self._forwarded_maddrs))
+        self.forwarded_links = self._own(ForwardedLinks(self.endpoint, self.rendezvous, identity, self.peers))
+        self.relayed_links = self._own(RelayedLinks(self.keypair, identity, self.peers))
         install_dial_chain(self.endpoint, self.relayed_links, self.forwarded_links)
         await self.relayed_links.use(relay)
         visible = await self._serve(daemon, capacity=RUN_PEER_CAPACITY if introduce else 0, observe=observe)
@@ -188,7 +192,7 @@ class Network:
 
         Register further services with `endpoint` afterwards, and then call `accept_links`. Raises NetworkError."""
         daemon = await self._start_daemon(folder, listen, announce, share_contacts=False)
-        self.endpoint = self._own(self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given))
+        self.endpoint = self._own(self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership()))
         serve_pings(self.endpoint)
         self.hole_puncher = self._own(HolePuncher(self.endpoint, inside=None, willing=True))
 
@@ -201,7 +205,7 @@ class Network:
     def add_endpoint(self, protocol: str) -> Endpoint:
         """Create an endpoint for a protocol outside the run. Register its handlers, and then call `start_endpoint`."""
         assert self._daemon is not None
-        return self._own(self._make_endpoint(self._daemon, protocol, Membership(), _as_given))
+        return self._own(self._make_endpoint(self._daemon, protocol, Membership()))
 
     async def start_endpoint(self, endpoint: Endpoint) -> None:
         """Let an added endpoint accept links. Raises NetworkError."""
@@ -217,21 +221,14 @@ class Network:
         self._listen = [] if announce else listen
         return self._daemon
 
-    def _make_endpoint(
-        self,
-        daemon: Daemon,
-        protocol: str,
-        membership: Membership,
-        find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]],
-    ) -> Endpoint:
+    def _make_endpoint(self, daemon: Daemon, protocol: str, membership: Membership) -> Endpoint:
         return Endpoint(
             daemon,
             self.peer_id,
             clock=self.clock,
             budget=self._budget,
-            is_known=self._takes_part,
+            peers=self.peers,
             max_upload=self._max_upload,
-            find_maddrs=find_maddrs,
             membership=membership,
             protocol=protocol,
             mismatches=self.mismatches,
@@ -272,59 +269,19 @@ class Network:
         for link in self.endpoint.links_to_end():
             link.close(NOT_ADMITTED)
         if self.membership.owner is not None:
-            self.notices, self.has_notices = self._own(RemovalNotices(self.endpoint, forget=self._forget)), True
+            self.notices = self._own(RemovalNotices(self.endpoint, self.peers))
+            self.has_notices = True
 
     async def share_keys(self) -> None:
         """Exchange the keys of an open run with its peers from now on. Call it after `enter`."""
         await self._own(KeyExchange(self.endpoint)).start()
 
-    def _forget(self, peer_id: str) -> None:
-        if self.has_directory:
-            self.directory.forget(peer_id)
-
     def start_directory(self, *, run_id: str, my_status: Callable[[], Status]) -> None:
         """Begin to exchange statuses with the peers of a run. On the network's thread, once the run is known."""
-        self.directory = PeerDirectory(
-            self.endpoint,
-            self.dht,
-            run_id=run_id,
-            my_status=my_status,
-            rng=random.Random(),
-            is_guest=self.endpoint.is_guest,
-        )
+        self.directory = PeerDirectory(self.endpoint, self.dht, run_id=run_id, my_status=my_status, rng=random.Random())
+        self.peers.use_directory(self.directory, [self.hole_puncher, self.rendezvous_puncher])
         self.has_directory = True
         self._own(self.directory).start()
-
-    def _takes_part(self, peer_id: str) -> bool:
-        """Whether that peer is known to take part in the run."""
-        return self.has_directory and self.directory.has_sent_status(peer_id)
-
-    async def _find_maddrs(self, peer_id: str, maddrs: list[str]) -> list[str]:
-        """Where to dial a peer now, with the address that an introduction opens if it is behind a router."""
-        if not self.has_directory:
-            return maddrs
-        theirs, punched = self.directory.reach_of(peer_id), None
-        if theirs == reachability.PUNCHED and reachability.can_dial(self.directory.reach, theirs):
-            punched = await self.hole_puncher.request_introduction(peer_id)
-            punched = punched or await self.rendezvous_puncher.request_introduction(peer_id)
-        try:
-            maddrs = await self.directory.addresses_to_dial(peer_id, maddrs)
-        except PeerGone:
-            if punched is None:
-                raise
-            return [punched]
-        return maddrs if punched is None else [punched, *maddrs]
-
-    def _find_forwarders(self, peer_id: str, maddrs: list[str]) -> list[str] | None:
-        """See `ForwardedLinks`."""
-        if peer_id == self.peer_id or self.membership.is_removed(peer_id):
-            return None
-        if self.has_directory and peer_id in self.directory.known():
-            return self.directory.forwarders_of(peer_id, rendezvous=self.rendezvous)
-        return [forwarder for forwarder, _ in forwarders_in(maddrs) if forwarder in self.rendezvous]
-
-    def _forwarded_maddrs(self, peer_id: str) -> list[str]:
-        return self.directory.forwarded_maddrs(peer_id) if self.has_directory else []
 
     async def refresh_addresses(self) -> None:
         """Update `maddrs`, because a laptop moves from one network to another."""
@@ -390,10 +347,6 @@ class Network:
             task.cancel()
         if rest:
             await asyncio.wait(rest, timeout=STEP_S)
-
-
-async def _as_given(peer_id: str, maddrs: list[str]) -> list[str]:
-    return maddrs
 
 
 async def _ask_daemon[T](request: Coroutine[Any, Any, T]) -> T:

@@ -285,6 +285,9 @@ def directory_alone():
         def observed_maddr(self, _):
             return "/ip4/127.0.0.1/tcp/1"
 
+        def is_guest(self, _):
+            return False
+
         def last_heard(self, _):
             return float("-inf")  # there are no links
 

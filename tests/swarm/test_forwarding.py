@@ -205,7 +205,7 @@ def test_a_direct_link_replaces_a_forwarded_one(nets, monkeypatch):
     assert one.endpoint.direct_link(two.peer_id) is None
     closed, direct = [], two.run(two._daemon.addresses())
     one.endpoint.subscribe(on_link_closed=closed.append)
-    one.endpoint._find_maddrs = lambda peer_id, maddrs: asyncio.sleep(0, direct)
+    one.peers.find_maddrs = lambda peer_id, maddrs: asyncio.sleep(0, direct)
     until(lambda: one.endpoint.direct_link(two.peer_id) and not len(public.forwarder), "the forwarded link to end")
     assert call(two, one, "echo", {"a": 1})[0] == {"a": 1} and closed == []
 

@@ -34,7 +34,7 @@ def test_two_that_are_linked_to_a_third_are_introduced_and_linked(nets):
         assert await one.hole_puncher.request_introduction(peer_id)
         return [f"/ip4/127.0.0.1/tcp/{host_and_port(two.maddrs[0])[1]}"]
 
-    one.endpoint._find_maddrs = nobody_knows
+    one.peers.find_maddrs = nobody_knows
     link = one.run(one.endpoint.link_to(two.peer_id))
     assert link.peer_id == two.peer_id and two.endpoint.is_linked(one.peer_id)
 
@@ -50,14 +50,13 @@ def test_a_peer_that_was_dialed_in_vain_can_still_be_introduced(nets, introduced
     async def introduce(peer_id):
         return place if introduced else None
 
-    one.directory = SimpleNamespace(reach="punched", reach_of=lambda peer_id: "punched", addresses_to_dial=dialed)
-    one.has_directory = True
-    one.hole_puncher = one.rendezvous_puncher = SimpleNamespace(request_introduction=introduce)
+    directory = SimpleNamespace(reach="punched", reach_of=lambda peer_id: "punched", addresses_to_dial=dialed)
+    one.peers.use_directory(directory, [SimpleNamespace(request_introduction=introduce)])
     if introduced:
-        assert one.run(one._find_maddrs("x", [])) == [place]
+        assert one.run(one.peers.find_maddrs("x", [])) == [place]
     else:
         with pytest.raises(PeerGone):
-            one.run(one._find_maddrs("x", []))
+            one.run(one.peers.find_maddrs("x", []))
 
 
 @pytest.mark.slow

@@ -239,7 +239,7 @@ def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, know
         await connect(*arguments)
 
     monkeypatch.setattr(client, "connect", crossing)
-    monkeypatch.setattr(one.endpoint, "_is_known", lambda peer_id: known)
+    monkeypatch.setattr(one.peers, "takes_part", lambda peer_id: known)
     with pytest.raises(PeerGone, match="handshake"):
         one.run(one.endpoint.link_to(two.peer_id, maddrs=two.maddrs))
     assert crossings == 2
@@ -451,7 +451,7 @@ def test_closing_the_links_waits_for_dials_under_way(nets, monkeypatch):
         await soon(lambda: not one.endpoint.is_linked(peer_id), "its end")
         return maddrs
 
-    monkeypatch.setattr(one.endpoint, "_find_maddrs", late)
+    monkeypatch.setattr(one.peers, "find_maddrs", late)
     waiting = one.submit(one.endpoint.link_to(two.peer_id, maddrs=two.maddrs))
     until(lambda: two.peer_id in one.endpoint._dialing, "the dial")
     two.run(two.endpoint.link_to(one.peer_id, maddrs=one.maddrs))

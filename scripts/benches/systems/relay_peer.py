@@ -47,8 +47,6 @@ async def main(folder: str, relays: str, other: str = "", megabytes: str = "0") 
         keypair.peer_id,
         clock=time.time,
         budget=BodyBudget(),
-        is_known=lambda _: True,
-        find_maddrs=lambda _, maddrs: asyncio.sleep(0, maddrs),
         membership=Membership(),
     )
     endpoint.register_handler("piece", on_piece, rate=CallRate(1000.0, burst=1000))

@@ -131,9 +131,7 @@ def heartbeat_interval_s(slowness: float) -> float:
 
 
 class PeerDirectory(PeerTable):
-    """Lives on the network's event loop; `alive` and `silent` may be called from any thread.
-
-    `is_guest(peer_id)`: whether that peer only observes the run, regardless of the role that it reports."""
+    """Lives on the network's event loop; `alive` and `silent` may be called from any thread."""
 
     def __init__(
         self,
@@ -143,7 +141,6 @@ class PeerDirectory(PeerTable):
         run_id: str,
         my_status: Callable[[], Status],
         rng: random.Random,
-        is_guest: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         super().__init__(endpoint.peer_id, self._loop.time, endpoint.last_heard)
@@ -152,7 +149,6 @@ class PeerDirectory(PeerTable):
         self._run_id = run_id
         self._my_status = my_status
         self._rng = rng
-        self._is_guest = is_guest
         self.reach = ""
         """Whether others can dial this peer; see reachability.py"""
         self._holders = FragmentHolders(dht, run_id, me=endpoint.peer_id)
@@ -325,7 +321,7 @@ class PeerDirectory(PeerTable):
         is_new = peer_id not in self._spoken
         address, was_direct = ([], False) if is_new else (self.maddrs(peer_id), self._known[peer_id].is_direct)
         seen = host_of(self._endpoint.observed_maddr(peer_id))
-        if status.role == "observer" or self._is_guest(peer_id):
+        if status.role == "observer" or self._endpoint.is_guest(peer_id):
             self._drop(peer_id)
             return
         if self._note(peer_id, status, seen=seen):

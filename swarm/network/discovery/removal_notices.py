@@ -13,6 +13,7 @@ from swarm.errors import NetworkError
 from swarm.network.access.membership import MAX_NOTICE_BYTES
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.known_peers import KnownPeers
 from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate
@@ -25,14 +26,12 @@ REMOVALS = CallRate(1.0, burst=50)
 
 
 class RemovalNotices:
-    """Spreads the owner's removals. It runs on the network's event loop, once the run and its owner are known.
+    """Spreads the owner's removals. It runs on the network's event loop, once the run and its owner are known."""
 
-    `forget(peer_id)` is called for each peer that does not belong to the run any more."""
-
-    def __init__(self, endpoint: Endpoint, *, forget: Callable[[str], None]) -> None:
+    def __init__(self, endpoint: Endpoint, peers: KnownPeers) -> None:
         self._endpoint = endpoint
         self._members = endpoint.membership
-        self._forget = forget
+        self._peers = peers
         self._background = BackgroundTasks()
         endpoint.register_handler("notice", self._on_notice, rate=REMOVALS, max_body=MAX_NOTICE_BYTES)
         endpoint.subscribe(on_dialed=lambda peer_id: self._background.spawn(self._exchange(peer_id)))
@@ -77,7 +76,7 @@ class RemovalNotices:
         ending = self._endpoint.links_to_end()
         outside = {link.peer_id for link in ending}
         for peer_id in {*outside, *self._members.notice.removed}:
-            self._forget(peer_id)
+            self._peers.forget(peer_id)
         for peer_id in self._endpoint.linked_peers():
             if peer_id not in outside:
                 self._background.spawn(self._exchange(peer_id))

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import itertools
 from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
 from swarm.errors import NetworkError, PeerGone, PeerRefused
@@ -25,6 +24,7 @@ from swarm.network.transport.direct_streams import open_stream
 from swarm.network.transport.endpoint import Dial, Endpoint
 from swarm.network.transport.greeting import other_protocol_in
 from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.known_peers import KnownPeers
 from swarm.network.transport.link import Link
 from swarm.network.transport.tls import TlsIdentity, TlsStream
 from swarm.network.wire.background_tasks import BackgroundTasks
@@ -45,23 +45,15 @@ FORWARDING_FAILED = "forwarding through"
 
 
 class ForwardedLinks:
-    """Dials and accepts links through forwarders. Use it only on the network's event loop.
-
-    `find_forwarders(peer_id, maddrs)`: ids of the forwarders that a peer is known to be connected to, for a caller that
-    has these addresses; None if that peer must not be dialed."""
+    """Dials and accepts links through forwarders. Use it only on the network's event loop."""
 
     def __init__(
-        self,
-        endpoint: Endpoint,
-        rendezvous: RendezvousLinks,
-        identity: TlsIdentity,
-        *,
-        find_forwarders: Callable[[str, list[str]], list[str] | None],
+        self, endpoint: Endpoint, rendezvous: RendezvousLinks, identity: TlsIdentity, peers: KnownPeers
     ) -> None:
         self._endpoint = endpoint
         self._rendezvous = rendezvous
         self._identity = identity
-        self._find_forwarders = find_forwarders
+        self._peers = peers
         self._accepted = Counter[str]()
         """The number of incoming links through each forwarder"""
         self._background = BackgroundTasks()
@@ -70,7 +62,7 @@ class ForwardedLinks:
 
     async def dial(self, dial_directly: Dial, peer_id: str, maddrs: list[str]) -> Link:
         """Try forwarders if `dial_directly` fails or takes long."""
-        named = self._find_forwarders(peer_id, maddrs)
+        named = self._peers.find_forwarders(peer_id, maddrs)
         direct = asyncio.ensure_future(dial_directly(peer_id, maddrs))
         self._background.spawn(direct)
         await asyncio.wait([direct], timeout=HEAD_START_S if named else None)

@@ -5,13 +5,13 @@ and keep trying to connect directly.
 """
 
 import asyncio
-from collections.abc import Callable
 
 from swarm.errors import PeerGone
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED, HEAD_START_S, go_direct
 from swarm.network.nat.relay_choice import require_iroh
 from swarm.network.transport.direct_streams import DIAL_S
 from swarm.network.transport.endpoint import Dial, Endpoint
+from swarm.network.transport.known_peers import NOBODY, KnownPeers
 from swarm.network.transport.link import Link
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.background_tasks import BackgroundTasks
@@ -25,17 +25,13 @@ ONLINE_S = 10.0
 
 
 class RelayedLinks:
-    """Contacts the relay only when a dial needs it, or at `go_online`. Use it only on the network's event loop.
+    """Contacts the relay only when a dial needs it, or at `go_online`. Use it only on the network's event loop."""
 
-    `known_maddrs(peer_id)`: addresses of a peer besides those that the caller of a dial has."""
-
-    def __init__(
-        self, keypair: Keypair, identity: TlsIdentity, known_maddrs: Callable[[str], list[str]] = lambda peer_id: []
-    ) -> None:
+    def __init__(self, keypair: Keypair, identity: TlsIdentity, peers: KnownPeers = NOBODY) -> None:
         self.relay = ""
         self._keypair = keypair
         self._identity = identity
-        self._known_maddrs = known_maddrs
+        self._peers = peers
         self._endpoints: dict[str, Endpoint] = {}
         self._tunnel: IrohTunnel | None = None
         self._starting = asyncio.Lock()
@@ -73,7 +69,7 @@ class RelayedLinks:
 
     async def dial(self, endpoint: Endpoint, dial: Dial, peer_id: str, maddrs: list[str]) -> Link:
         """Try the relay if `dial` fails or takes long."""
-        has_relay = self.relay and any(map(is_relayed, [*maddrs, *self._known_maddrs(peer_id)]))
+        has_relay = self.relay and any(map(is_relayed, [*maddrs, *self._peers.forwarded_maddrs(peer_id)]))
         if not has_relay or endpoint.membership.is_removed(peer_id):
             return await dial(peer_id, maddrs)
         preferred = asyncio.ensure_future(dial(peer_id, maddrs))

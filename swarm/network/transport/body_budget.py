@@ -6,10 +6,10 @@ because another peer leaves its requests unfinished.
 """
 
 from collections import Counter
-from collections.abc import Callable
 from typing import Protocol
 
 from swarm.errors import BadMessage
+from swarm.network.transport.known_peers import NOBODY, KnownPeers
 
 MAX_BYTES = 1024**3
 """The limit for all bodies together, if there is enough memory"""
@@ -35,12 +35,12 @@ class BodySender(Protocol):
 class BodyBudget:
     """Counts the body bytes of all links of this peer.
 
-    `limit`: bytes of all bodies together. `is_known(peer_id)`: whether that peer takes part in the run."""
+    `limit` is for all bodies together. Those of the run's `peers` are dropped last."""
 
-    def __init__(self, *, limit: int = MAX_BYTES, is_known: Callable[[str], bool] = lambda peer_id: False) -> None:
+    def __init__(self, *, limit: int = MAX_BYTES, peers: KnownPeers = NOBODY) -> None:
         self.used = 0
         self._limit = limit
-        self._is_known = is_known
+        self._peers = peers
         self._held: Counter[BodySender] = Counter()
         self._unfinished: Counter[str] = Counter()
         """The bytes of each peer's unfinished bodies, on all its links"""
@@ -75,7 +75,7 @@ class BodyBudget:
         held: Counter[str] = Counter()
         for link, size in self._held.items():
             held[link.peer_id] += size
-        greediest = max(held, key=lambda peer_id: (not self._is_known(peer_id), held[peer_id]), default=sender.peer_id)
+        greediest = max(held, key=lambda one: (not self._peers.takes_part(one), held[one]), default=sender.peer_id)
         if greediest == sender.peer_id:
             raise BadMessage("too many bytes of requests from all peers at once")
         for link in [link for link in self._held if link.peer_id == greediest]:

@@ -28,6 +28,7 @@ from swarm.network.transport.greeting import (
     write_greeting,
 )
 from swarm.network.transport.incoming_requests import Answer, RemoteMethod
+from swarm.network.transport.known_peers import NOBODY, KnownPeers
 from swarm.network.transport.link import ByteWriter, Link
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire.background_tasks import BackgroundTasks
@@ -57,9 +58,8 @@ Dial = Callable[[str, list[str]], Coroutine[Any, Any, Link]]
 class Endpoint:
     """Opens and accepts the links to other peers, and carries calls over them.
 
-    `is_known(peer_id)`: whether that peer takes part in the run. `max_upload`: bytes per second, for all links
-    together. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these addresses; it
-    raises PeerGone if that peer is not to be dialed."""
+    `max_upload` is in bytes per second, for all links together. Only the run's own protocol asks `peers` where to dial.
+    """
 
     def __init__(
         self,
@@ -68,9 +68,8 @@ class Endpoint:
         *,
         clock: Callable[[], float],
         budget: BodyBudget,
-        is_known: Callable[[str], bool],
+        peers: KnownPeers = NOBODY,
         max_upload: float = math.inf,
-        find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]],
         membership: Membership,
         protocol: str = PROTOCOL,
         mismatches: Mismatches | None = None,
@@ -79,8 +78,7 @@ class Endpoint:
         self.session = secrets.token_hex(8)
         self.skews_s: dict[str, float] = {}
         """Each peer's clock minus the local one, reduced by the uncertainty that message delay causes"""
-        self._find_maddrs = find_maddrs
-        self._is_known = is_known
+        self._peers = peers
         self._on_link_closed: list[Callable[[str], None]] = []
         self._on_dialed: list[Callable[[str], None]] = []
         self.membership = membership
@@ -303,7 +301,8 @@ class Endpoint:
         if self.membership.is_removed(peer_id):
             raise PeerGone("that peer was removed from the run")
         try:
-            maddrs = await self._find_maddrs(peer_id, maddrs)
+            if self.protocol == PROTOCOL:
+                maddrs = await self._peers.find_maddrs(peer_id, maddrs)
         except Exception as error:
             raise PeerGone(f"cannot reach {peer_id[:80]}", why=failure_reason(error)) from None
         try:
@@ -311,7 +310,7 @@ class Endpoint:
         except PeerGone as error:
             if CROSSED in error.why:  # that peer is alive, so callers wait for it
                 return await self._dial_again(peer_id, maddrs)
-            if BACKOFF in error.why and peer_id not in self._backing_off and not self._is_known(peer_id):
+            if BACKOFF in error.why and peer_id not in self._backing_off and not self._peers.takes_part(peer_id):
                 self._backing_off.add(peer_id)
                 self._background.spawn(self._dial_after_backoff(peer_id, maddrs))
             raise
@@ -360,7 +359,7 @@ class Endpoint:
 
     def accept(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link | None:
         """Create a link from an authenticated stream that another peer has opened, or close it if there is no room."""
-        if not has_capacity(peer_id, observed_maddr, self._all_links(), is_known=self._is_known):
+        if not has_capacity(peer_id, observed_maddr, self._all_links(), is_known=self._peers.takes_part):
             writer.transport.abort()
             return None
         link = self._add(peer_id, reader, writer, observed_maddr)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.incoming_requests import BODY_PAUSE_S
@@ -51,7 +52,7 @@ def test_a_contribution_survives_somebody_who_begins_much_and_ends_nothing():
 
 def test_all_links_of_the_greediest_peer_are_closed_and_strangers_come_first():
     async def test():
-        budget = BodyBudget(limit=4 * MB, is_known=lambda peer_id: peer_id != "stranger")
+        budget = BodyBudget(limit=4 * MB, peers=SimpleNamespace(takes_part=lambda peer_id: peer_id != "stranger"))
         async with contextlib.AsyncExitStack() as stack:
             friend, one, two, other = await links_of(stack, budget, "friend", "stranger", "stranger", "other")
             begin(friend[2], 2 * MB, body_bytes=3 * MB)

@@ -15,7 +15,9 @@ from tests.unit.network.link_support import run
 def test_a_forwarder_is_used_only_if_the_direct_dial_fails(direct, expected):
     async def test():
         endpoint = MagicMock(dial_directly=AsyncMock(side_effect=[direct]), direct_link=lambda peer_id: None)
-        forwarded = ForwardedLinks(endpoint, MagicMock(), MagicMock(), find_forwarders=lambda *_: ["forwarder"])
+        forwarded = ForwardedLinks(
+            endpoint, MagicMock(), MagicMock(), MagicMock(find_forwarders=lambda *_: ["forwarder"])
+        )
         forwarded._dial_through = AsyncMock(return_value="forwarded")
         install_dial_chain(endpoint, RelayedLinks(MagicMock(), MagicMock()), forwarded)
         assert await endpoint.dial("friend", []) == expected

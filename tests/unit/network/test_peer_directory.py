@@ -35,6 +35,9 @@ class Endpoint:
     def subscribe(self, **_: Any) -> None:
         pass
 
+    def is_guest(self, peer_id: str) -> bool:
+        return False
+
     def last_heard(self, peer_id: str) -> float:
         return self.heard.get(peer_id, float("-inf"))
 
