@@ -102,3 +102,16 @@ class SimulatedSpares:
 
     def drop(self, fragment: int) -> None:
         del self._copies[fragment]
+
+
+class SimulatedStart:
+    """An `InitialModel` whose blocks are at "h", and whose hub has these states."""
+
+    def __init__(self, states: Sequence[GlobalState] = ()) -> None:
+        self._states = states
+
+    def blocks_at(self) -> str:
+        return "h"
+
+    def open_state(self, fragment: int) -> GlobalState | None:
+        return self._states[fragment] if self._states else None

@@ -12,6 +12,7 @@ from swarm.data.base.sample import Sample
 from swarm.events import Warning
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FULL_RETENTION
+from swarm.network.access.membership import Membership
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT, Status
 from swarm.private_data.own_rows import OwnRows, RowHashes
@@ -75,7 +76,7 @@ class Friend(Peer):
             self,
             RunStore(computer.folder),
             status=self.status,
-            is_removed=lambda peer_id: False,
+            membership=Membership(),
             finish_after_s=finish_after_s,
         )
 

@@ -17,7 +17,7 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
-from simulators.faults.files import SimulatedSpares
+from simulators.faults.files import SimulatedSpares, SimulatedStart
 from simulators.faults.harm import Broken
 from simulators.faults.loop import StepLoop
 from simulators.faults.peer import Peer
@@ -27,6 +27,7 @@ from swarm.averaging.company import THE_OWNER, LastActivePeers
 from swarm.averaging.gate import Reason
 from swarm.host.hardware.retention import Retention
 from swarm.model.specs import FragmentSpec
+from swarm.network.access.membership import Membership
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Status
 from swarm.peer import leave
@@ -120,12 +121,12 @@ class ReturningPeer(Peer):
         if disk.paused is not None and not any(work.tokens for work in disk.paused[1].values()):
             disk.paused = None  # so that the tokens of this process are counted apart
         specs = [FragmentSpec(index, (index, index + 1), ()) for index in range(self.around.run.fragments)]
-        super()._build(keep, spare_store=disk.spares, specs=specs, blocks_at=lambda: "h")
+        super()._build(keep, spare_store=disk.spares, specs=specs, initial_model=SimulatedStart())
         self.averager.last_holders.resume(disk.holders)
         self.watch = HangWatch(self.averager.gate, self.events.append)
 
     def _begin_serving(self) -> None:
-        self.company = LastActivePeers(self.averager, self.disk.company, lambda peer_id: False)
+        self.company = LastActivePeers(self.averager, self.disk.company, Membership())
         self._poll_company(self.company)
         self._spawn(self.poll_forever(self.company))
         super()._begin_serving()

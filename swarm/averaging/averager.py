@@ -6,7 +6,7 @@ ones while it runs.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -31,7 +31,8 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.run_view import RunView
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
-from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
+from swarm.averaging.spares.initial_model import InitialModel
+from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.last_holders import LastHolders, leave_copy
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
@@ -66,8 +67,7 @@ class Averager(RunView):
         keep_left_history: KeepHistory | None = None,
         spare_store: Store | None = None,
         specs: Sequence[FragmentSpec] = (),
-        blocks_at: Callable[[], str] | None = None,
-        open_start: OpenStart | None = None,
+        initial_model: InitialModel | None = None,
     ) -> None:
         """Prepare the rounds of the held fragments. Call `sync_all` next, and then `start`.
 
@@ -81,8 +81,7 @@ class Averager(RunView):
             keep_left_history: Saves the states of a history that this peer leaves for another.
             spare_store: Keeps copies of the fragments that this peer does not hold.
             specs: The layers of each fragment of the run.
-            blocks_at: Names the model's list of blocks. Without it, lost fragments are not rebuilt.
-            open_start: Reads the initial state of a fragment, for a spare copy.
+            initial_model: Without it and `specs`, lost fragments are not rebuilt.
         """
         self.context = context
         held = HeldFragments(context)
@@ -105,12 +104,12 @@ class Averager(RunView):
         self.spares: SpareCopies | None = None
         self._spare_keeper: SpareKeeper | None = None
         if spare_store is not None:
-            self._spare_keeper = SpareKeeper(context, spare_store, layouts, sync, held, open_start)
+            self._spare_keeper = SpareKeeper(context, spare_store, layouts, sync, held, initial_model)
             self.spares = self._spare_keeper.copies
         self.last_holders = LastHolders(context, specs, held, self._spare_keeper)
         self._rebuilder: Rebuilder | None = None
-        if blocks_at is not None:
-            self._rebuilder = Rebuilder(context, sync, specs, layouts, self.last_holders, held, blocks_at=blocks_at)
+        if initial_model is not None and specs:
+            self._rebuilder = Rebuilder(context, sync, specs, layouts, self.last_holders, held, initial_model)
 
         # Rounds.
         self.standby = Standby(context, held, sync.backlog, self._spare_keeper)

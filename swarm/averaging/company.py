@@ -9,7 +9,7 @@ since, so they go on only once all peers in their companies, and in the companie
 "Determining the last process to fail" (Skeen, 1985).
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from swarm.averaging.averager import Averager
@@ -21,6 +21,7 @@ from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import is_owner
+from swarm.network.access.membership import Membership
 from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import MAX_COMPANY, Status
@@ -54,13 +55,13 @@ class LastActivePeers:
     Create it once the averager has its states, and before it starts."""
 
     def __init__(
-        self, averager: Averager, record: CompanyRecord, is_removed: Callable[[str], bool], names: Names | None = None
+        self, averager: Averager, record: CompanyRecord, membership: Membership, names: Names | None = None
     ) -> None:
         """`names`: of the peers that this one has met in the run."""
         self._averager = averager
         self._context = averager.context
         self._me = self._context.keypair.peer_id
-        self._is_removed = is_removed
+        self._membership = membership
         self.peers = self._presumed_peers() if record.peers is None else record.peers
         self._is_lost = record.is_lost
         self._names = names or {}
@@ -147,7 +148,7 @@ class LastActivePeers:
         known = [*self._last_to_leave, *self.peers]
         self._keep(kept)
         last = self._last_to_leave | last
-        left = [p for p in known if p in last and p not in self.peers and not self._is_removed(p)]
+        left = [p for p in known if p in last and p not in self.peers and not self._membership.is_removed(p)]
         self._finishing = {peer_id for peer_id, status in statuses.items() if status.leaving and any(status.pending)}
         self._last_to_leave = {peer_id: last[peer_id] for peer_id in left[-MAX_COMPANY:]}
 
@@ -163,7 +164,7 @@ class LastActivePeers:
     def _has_outlasted(self, peer_id: str, last: Status | None, now: float, *, yields: bool) -> bool:
         """Whether that peer cannot have trained on without this one. `yields`: of two peers that leave together, only
         the owner or the lower id may conclude that."""
-        if self._is_removed(peer_id):
+        if self._membership.is_removed(peer_id):
             return True
         if last is not None and last.leaving:
             return self._is_awaited_by(last) and not (yields and self._rank(peer_id) < self._rank(self._me))
@@ -210,7 +211,7 @@ class LastActivePeers:
             return
         credited = [peer_id for state in self._averager.states() for peer_id in state.credit if peer_id != OTHERS]
         found = [*reversed(list(self._context.colleagues)), *credited]
-        others = [peer_id for peer_id in found if peer_id != self._me and not self._is_removed(peer_id)]
+        others = [peer_id for peer_id in found if peer_id != self._me and not self._membership.is_removed(peer_id)]
         names = {peer_id: self._names.get(peer_id) or friendly_name(peer_id) for peer_id in others}
         if names:
             peers = [one for one in (self.peers | names).items() if one[0] not in UNKNOWN_FRIENDS]
@@ -273,7 +274,7 @@ class LastActivePeers:
         needed: Names = {}
         queue = list(self.peers.items())
         for peer_id, name in queue:
-            if peer_id not in needed and peer_id != self._me and not self._is_removed(peer_id):
+            if peer_id not in needed and peer_id != self._me and not self._membership.is_removed(peer_id):
                 needed[peer_id] = name
                 if peer_id in statuses and statuses[peer_id].is_returning:
                     queue += statuses[peer_id].company.items()

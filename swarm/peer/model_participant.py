@@ -9,7 +9,6 @@ import functools
 import math
 import time
 from collections.abc import Coroutine, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -25,7 +24,7 @@ from swarm.home.home import Home
 from swarm.host.hardware.device import device_name
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.launch.run_choice import choose_run
-from swarm.model.fragments import find_blocks, fragments_of
+from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import MAX_DEVICE_CHARS, TextStatus
 from swarm.peer import leave, post_training
@@ -60,7 +59,7 @@ from swarm.peer.spare_bases import SpareBases
 from swarm.pipeline.loss_listener import LossListener
 from swarm.train.checks.device_check import choose_checked_device
 from swarm.train.checks.precision_check import PrecisionCheck
-from swarm.train.held_model import CPU, HeldModel, matches_start, start_from_hub
+from swarm.train.held_model import CPU, HeldModel, RunStart, matches_start
 from swarm.train.memory.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.schedule import TrainingSchedule
 from swarm.train.trainer import Trainer
@@ -240,9 +239,8 @@ class Participant(BaseParticipant, LossListener):
             held.states,
             matches_start(run, held),
             spares_fit=plan.spares_fit,
-            blocks_at=lambda: find_blocks(build_skeleton(run))[0],
             saved=builder.saved,
-            open_start=partial(start_from_hub, run, held.all_fragments),
+            initial_model=RunStart(run, held.all_fragments),
         )
         builder.saved = None
         position = self.restore(

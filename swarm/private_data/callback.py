@@ -93,7 +93,7 @@ class PrivateDataCallback(PeerCallback):
             self.text,
             participant.entry.store,
             status=participant.status,
-            is_removed=participant.network.membership.is_removed,
+            membership=participant.network.membership,
             finish_after_s=timeout_s if config.finish_without_absent else math.inf,
         )
         participant.run_while_training(self.balance.run_forever())

@@ -131,5 +131,5 @@ class LateTexts:
         return f"The owner can continue it with `{command}`; then start this peer again."
 
     async def _list(self, statuses: Mapping[str, Status]) -> None:
-        TextLister(self._view, self._store, self._network.membership.is_removed).update(statuses)
+        TextLister(self._view, self._store, self._network.membership).update(statuses)
         await self._view.amendment_exchange.ask_some()  # before this peer leaves to start again

@@ -13,6 +13,7 @@ from swarm.averaging.state.control import RunText
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.home.run_store import RunStore
+from swarm.network.access.membership import Membership
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
@@ -65,7 +66,7 @@ class TextBalance:
         store: RunStore,
         *,
         status: Callable[[], Status],
-        is_removed: Callable[[str], bool],
+        membership: Membership,
         finish_after_s: float = math.inf,
     ) -> None:
         context = averager.context
@@ -78,7 +79,7 @@ class TextBalance:
         self._finish_after_s = finish_after_s
         self._me = TextPeer(context.keypair.peer_id, "")
         self._owner = context.run.access.owner or ""
-        self._lister = TextLister(averager, store, is_removed) if self._owner == self._me.peer_id else None
+        self._lister = TextLister(averager, store, membership) if self._owner == self._me.peer_id else None
         self._book = PauseBook(store)
         self._paused_until = 0.0
         self._new_tokens: dict[str, int] = {}

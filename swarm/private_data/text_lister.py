@@ -1,7 +1,7 @@
 """The owner's part in a run that balances its members' texts: it lists them, and signs the run's length for them."""
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state.control import NO_CHANGES, RunText, sign_amendment
@@ -9,6 +9,7 @@ from swarm.checkpoint.amendment_file import amendment_lock, load_amendment, next
 from swarm.config.texts import tokens_per_epoch
 from swarm.errors import HomeError
 from swarm.home.run_store import RunStore
+from swarm.network.access.membership import Membership
 from swarm.network.wire.records import Status
 from swarm.private_data.listing import list_texts
 from swarm.private_data.plan import TextPlan, default_limit, replan
@@ -18,13 +19,13 @@ from swarm.private_data.states import TextState, TextView
 class TextLister:
     """Keeps the owner's list of the members' texts current. It runs on the network's event loop."""
 
-    def __init__(self, view: RunView, store: RunStore, is_removed: Callable[[str], bool]) -> None:
+    def __init__(self, view: RunView, store: RunStore, membership: Membership) -> None:
         self._view = view
         self._context = view.context
         self._run = view.context.run
         self._owner = view.context.keypair.peer_id
         self._store = store
-        self._is_removed = is_removed
+        self._membership = membership
         self._owner_tokens = 0
 
     def update(
@@ -49,7 +50,7 @@ class TextLister:
         if self._owner in owns:
             self._owner_tokens = owns[self._owner].tokens
         limit = default_limit(self._run, self._owner_tokens)
-        return list_texts(listed, statuses, limit=limit, is_removed=self._is_removed)
+        return list_texts(listed, statuses, limit=limit, is_removed=self._membership.is_removed)
 
     def _needs_plan(self, listed: list[RunText], texts: list[RunText]) -> bool:
         """The run's first length was chosen for the owner's text."""

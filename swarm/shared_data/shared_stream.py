@@ -102,7 +102,7 @@ class SharedStream:
         self._phases = self._run.all_phases()
         self.reads_own: bool | None = None
         """Whether the next rows are from `own`. None leaves that to this stream."""
-        self._is_closed = False
+        self._closed = threading.Event()
         self._lock = threading.Lock()
         """guards the counters, and is never held while rows are made"""
         self._recent: deque[tuple[float, int]] = deque()
@@ -110,7 +110,7 @@ class SharedStream:
         self._restart({}, {}, {}, {})
 
     def next_batch(self, num_sequences: int) -> Batch:
-        if self._is_closed:
+        if self._closed.is_set():
             raise TextClosed
         tokens = self._swarm_tokens()
         self._learn()
@@ -170,7 +170,7 @@ class SharedStream:
         self._restart(shared, own, tokens, own_rows)
 
     def close(self) -> None:
-        self._is_closed = True
+        self._closed.set()
         if self._unshared is not None:
             self._unshared.close()
 
@@ -195,7 +195,7 @@ class SharedStream:
         self._last_was_own: dict[str, bool] = {}
 
     def _open_reader(self, rows: ChunkRows, read: Iterable[Slots]) -> SplitReader:
-        return SplitReader(rows, reader=self._reader, read=read, is_closed=lambda: self._is_closed)
+        return SplitReader(rows, reader=self._reader, read=read, closed=self._closed)
 
     def _current_readers(self) -> dict[str, SplitReader]:
         prefix = _key(self._run.phase_at(self._swarm_tokens()), "")

@@ -23,7 +23,7 @@ from swarm.data.sources.chunk_writer import file_digest, write_own_text
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.late_exclusions import LateExclusions
 from swarm.errors import DiskFull, JoinError, SwarmError
-from swarm.events import Check, Event, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.host.files import atomic_write
 from swarm.network.wire.records import MAX_TOKENS
 from swarm.peer.data.own_text import OWN_TEXT_NOTE
@@ -62,13 +62,13 @@ class SharedText(TextSource):
         self._config = config = participant.config
         self._files = files
         self._server = participant.entry.server
-        self._emit = participant.bus.emit
+        self._bus = participant.bus
         self._is_origin = is_text_origin(store)
         self._store = ChunkStore.open(files.folder, run.text_digest)
         budget = text_budget_bytes(config.spare_disk, store.folder)
         self._max_bytes = math.inf if self._is_origin else budget
         self._cleaner = ChunkCleaner(run, network.keypair)
-        self._fetcher = TextFetcher(network, self._cleaner, warn=self._warn)
+        self._fetcher = TextFetcher(network, self._cleaner, warn=self._bus.warn)
         self._fetching: concurrent.futures.Future[None] | None = None
         self._following: concurrent.futures.Future[None] | None = None
         self._watching: concurrent.futures.Future[None] | None = None
@@ -85,7 +85,7 @@ class SharedText(TextSource):
         """Get the held-out text and the first chunks, and prepare the peer's own text. Raises SwarmError."""
         began = time.monotonic()
         local = None if self._is_origin else self._files.local
-        shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
+        shards = own_shards(self._run, local, warn=self._bus.warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
         if self._deleted is not None:
             remove_hidden_text(self._run_store, store, self._deleted, self._cleaner, self._warn)
@@ -97,7 +97,7 @@ class SharedText(TextSource):
         self._network.run(self._wait_for_first_chunks(store))
         self._was_complete = store.is_complete
         if not self._is_origin:
-            self._emit(Check("text", self._summary(store), round(time.monotonic() - began, 1)))
+            self._bus.emit(Check("text", self._summary(store), round(time.monotonic() - began, 1)))
         if local is not None and shards:
             self._own_shards = shards
             sources = self._run.named_sources()
@@ -106,7 +106,7 @@ class SharedText(TextSource):
             what = "is added to the shared text, and is not sent to others"
             if not self._own.manifest.sources:
                 what = "adds nothing, since the shared text has all of it"
-            self._emit(Check("own text", f"{local.summary()} {what}", 0.0))
+            self._bus.emit(Check("own text", f"{local.summary()} {what}", 0.0))
 
     def measure_own(self, on_sample: Callable[[Sample], None] = lambda sample: None) -> int | None:
         """Read what this peer adds, without copies of shared files. Its tokens are estimated from the shared text's."""
@@ -127,8 +127,8 @@ class SharedText(TextSource):
     def follow_additions(self, averager: Averager) -> None:
         """Fetch and read what the run's amendments add from now on."""
         assert self._store is not None
-        follower = AdditionFollower(self._store, self._fetcher, averager, stream=lambda: self._stream, emit=self._emit)
-        self._following = self._network.submit(follower.run_forever())
+        self._follower = AdditionFollower(self._store, self._fetcher, averager, self._participant.bus)
+        self._following = self._network.submit(self._follower.run_forever())
 
     def open_stream(self, saved: dict[str, Any], *, division: Division | None, longest_row: int) -> SharedStream:
         assert self._store is not None
@@ -142,12 +142,13 @@ class SharedText(TextSource):
             saved=saved,
             cache=participant.home.path / "cache",
             swarm_tokens=participant.phase_tokens,
-            warn=self._warn,
+            warn=self._bus.warn,
             files=self._files,
             base=participant.entry.base_folder,
             division=division,
             longest_row=longest_row,
         )
+        self._follower.add_to(self._stream)
         return self._stream
 
     def choose(self, *, reads_own: bool | None) -> None:
@@ -181,24 +182,28 @@ class SharedText(TextSource):
         if fetching.done() and not fetching.cancelled():
             self._fetching, error = None, fetching.exception()
             why = error.summary if isinstance(error, DiskFull) else repr(error)
-            self._emit(Warning(f"this peer trains on {_percent(store)} of the shared text: {why}", TEXT_TOPIC))
+            self._bus.emit(Warning(f"this peer trains on {_percent(store)} of the shared text: {why}", TEXT_TOPIC))
             return
         if store.is_complete and not self._was_complete:
-            self._emit(Check("text", self._summary(store), 0.0))
+            self._bus.emit(Check("text", self._summary(store), 0.0))
         self._was_complete = store.is_complete
         is_late = time.monotonic() - self._fetcher.fetched_at > STALLED_TEXT_S
         is_stalled = is_late and not store.is_complete and not self._others_have_all(store)
         if is_stalled != self._is_stalled:
             self._is_stalled = is_stalled
             text = f"no peer that is online has all of the shared text: this one trains on its {_percent(store)}"
-            self._emit(Warning(text if is_stalled else "the shared text is arriving again", TEXT_TOPIC, not is_stalled))
+            self._bus.emit(
+                Warning(text if is_stalled else "the shared text is arriving again", TEXT_TOPIC, not is_stalled)
+            )
 
     def warn_before_leaving(self) -> None:
         """Warn if this peer takes the only complete copy with it."""
         store, alive = self._store, self._network.directory.alive().values()
         is_needed = any(status.text is not None and not status.leaving for status in alive)
         if store is not None and store.is_complete and is_needed and not self._others_have_all(store):
-            self._warn("no other peer has all of the shared text yet: they train on their parts until this one is back")
+            self._bus.warn(
+                "no other peer has all of the shared text yet: they train on their parts until this one is back"
+            )
 
     def close(self) -> None:
         for work in filter(None, (self._fetching, self._following, self._watching)):
@@ -211,7 +216,9 @@ class SharedText(TextSource):
             is_withheld = await asyncio.to_thread(self._deleted.withhold_if_due)
             if is_withheld != self.is_withheld:
                 text = f"{ROWS_DELETED}, so no peer sends the text any more. This run still trains on it. {CHOICES}"
-                self._emit(Warning(text if is_withheld else "the text is sent again", WITHHELD_TOPIC, not is_withheld))
+                self._bus.emit(
+                    Warning(text if is_withheld else "the text is sent again", WITHHELD_TOPIC, not is_withheld)
+                )
             self.is_withheld = is_withheld
             return is_withheld
 
@@ -280,9 +287,6 @@ class SharedText(TextSource):
         texts = [status.text for status in self._network.directory.alive().values() if status.text is not None]
         return any(text.chunks >= len(store.chunks) for text in texts)
 
-    def _warn(self, text: str) -> None:
-        self._emit(Warning(text))
-
 
 def _train_bytes(store: ChunkStore) -> int:
     return sum(source.train_bytes for source in store.manifest.sources.values())
@@ -295,21 +299,21 @@ def _percent(store: ChunkStore) -> str:
 class AdditionFollower:
     """Follows the owner's additions to a shared text: fetches them when they are announced, reads them once they hold.
 
-    On the network's event loop. `stream()` is None while this peer reads no text."""
+    It runs on the network's event loop."""
 
-    def __init__(
-        self,
-        store: ChunkStore,
-        fetcher: TextFetcher,
-        averager: Averager,
-        *,
-        stream: Callable[[], SharedStream | None],
-        emit: Callable[[Event], None],
-    ) -> None:
-        self._store, self._fetcher, self._averager, self._stream, self._emit = store, fetcher, averager, stream, emit
+    def __init__(self, store: ChunkStore, fetcher: TextFetcher, averager: Averager, bus: Bus) -> None:
+        self._store = store
+        self._fetcher = fetcher
+        self._averager = averager
+        self._bus = bus
+        self._stream: SharedStream | None = None
         self._in_use = ""
         self._up_to_date_at = time.monotonic()
         self._problem = ""
+
+    def add_to(self, stream: SharedStream) -> None:
+        """Let this stream read the additions. Until then, they are only fetched."""
+        self._stream = stream
 
     async def run_forever(self) -> None:
         while True:
@@ -331,16 +335,19 @@ class AdditionFollower:
                 return
             self._fetcher.fetched_at = time.monotonic()
         self._up_to_date_at = time.monotonic()
-        stream, state = self._stream(), next(iter(self._averager.states()), None)
+        stream = self._stream
+        state = next(iter(self._averager.states()), None)
         in_force = state.control.changes.added_text if state is not None else None
         if stream is not None and in_force is not None and self._in_use != in_force.digest == store.additions_digest:
             await asyncio.to_thread(stream.use_additions, store.additions)
             self._in_use = in_force.digest
-            self._emit(Check("text", "training includes the text that the owner has added", 0.0))
+            self._bus.emit(Check("text", "training includes the text that the owner has added", 0.0))
         self._report("")
 
     def _report(self, problem: str) -> None:
         if problem != self._problem:
             self._problem = problem
             text = f"this peer trains without the text that the owner has added: {problem}"
-            self._emit(Warning(text if problem else "the added text is available", ADDED_TOPIC, is_over=not problem))
+            self._bus.emit(
+                Warning(text if problem else "the added text is available", ADDED_TOPIC, is_over=not problem)
+            )

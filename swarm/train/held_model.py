@@ -19,7 +19,7 @@ from swarm.host.system import IS_WINDOWS
 from swarm.model.architecture import architecture, is_folder
 from swarm.model.base.frozen_matrix import kernel_problem
 from swarm.model.compute import split_bf16
-from swarm.model.fragments import FragmentSpec, fragments_of, small_groups
+from swarm.model.fragments import FragmentSpec, find_blocks, fragments_of, small_groups
 from swarm.model.model_builder import CausalModel
 from swarm.model.segment_support import check_objectives
 from swarm.model.skeleton import build_skeleton
@@ -145,15 +145,26 @@ def open_initial_state(run: RunConfig, fragment: FragmentSpec, weights_from: str
     return unstored_state(fragment.index, fragment_layout(fragment), initial.read, outer_step.num_buffers(run))
 
 
-def start_from_hub(run: RunConfig, fragments: Sequence[FragmentSpec], index: int) -> GlobalState | None:
-    """Call `open_initial_state` if the hub has the run's initial weights, and otherwise return None."""
-    if run.model.source is None or is_folder(run.model.source) or run.model.lora is not None:
-        return None
-    try:
-        state = open_initial_state(run, fragments[index], None)
-        return state if is_run_start(run, state) else None
-    except SwarmError, OSError:  # other peers have them too
-        return None
+@dataclass(frozen=True)
+class RunStart:
+    """The model with which a run began, as an `InitialModel`. `fragments` are all of the run."""
+
+    run: RunConfig
+    fragments: Sequence[FragmentSpec]
+
+    def blocks_at(self) -> str:
+        return find_blocks(build_skeleton(self.run))[0]
+
+    def open_state(self, fragment: int) -> GlobalState | None:
+        """Call `open_initial_state` if the hub has the run's initial weights, and otherwise return None."""
+        model = self.run.model
+        if model.source is None or is_folder(model.source) or model.lora is not None:
+            return None
+        try:
+            state = open_initial_state(self.run, self.fragments[fragment], None)
+            return state if is_run_start(self.run, state) else None
+        except SwarmError, OSError:  # Other peers have them too.
+            return None
 
 
 def _empty_like(parameter: torch.Tensor, device: torch.device, is_split: bool) -> torch.nn.Parameter:

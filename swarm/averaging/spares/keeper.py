@@ -16,7 +16,7 @@ A copy that should be on other peers by now is deleted only after they have it.
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 
 from swarm.averaging.catch_up.download import StateShape
 from swarm.averaging.catch_up.replay import replay_commits
@@ -27,6 +27,7 @@ from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.assignment import SPARES, SpareCandidate, assign
+from swarm.averaging.spares.initial_model import InitialModel
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.drift import NoDrift
@@ -55,8 +56,6 @@ SOURCES = 2
 """peers that are asked for commits before the state is downloaded"""
 
 log = logging.getLogger(__name__)
-OpenStart = Callable[[int], GlobalState | None]
-"""Reads version 0 of a fragment without other peers, if that is possible. It may take long"""
 
 
 class SpareKeeper:
@@ -71,7 +70,7 @@ class SpareKeeper:
         layouts: Mapping[int, FragmentLayout],
         synchronizer: Synchronizer,
         held: Holdings,
-        open_start: OpenStart | None = None,
+        initial_model: InitialModel | None = None,
     ) -> None:
         self._context = context
         self._store = store
@@ -79,7 +78,7 @@ class SpareKeeper:
         self._held = held
         self._polling: asyncio.Task[None] | None = None
         self._synchronizer = synchronizer
-        self._open_start = open_start
+        self._initial_model = initial_model
         self.copies = SpareCopies(store, held)
         self.keeps_all = False
         """whether to copy every fragment, and not only the assigned ones"""
@@ -264,9 +263,9 @@ class SpareKeeper:
     async def _start(self, index: int) -> tuple[GlobalState, CommitHistory] | None:
         """The first copy of a large fragment that is not trained yet."""
         is_new = index not in self._store.tips() and not any(tip.tokens for tip in self._copies(index).values())
-        if self._open_start is None or not is_new or not is_large(self._shape(index)):
+        if self._initial_model is None or not is_new or not is_large(self._shape(index)):
             return None
-        state = await asyncio.to_thread(self._open_start, index)
+        state = await asyncio.to_thread(self._initial_model.open_state, index)
         return None if state is None else (state, CommitHistory())
 
     async def _download(self, index: int) -> tuple[GlobalState, CommitHistory] | None:

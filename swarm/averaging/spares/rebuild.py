@@ -16,7 +16,7 @@ all the same, the state with more tokens wins, then the one with the lower diges
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 
@@ -26,6 +26,7 @@ from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
+from swarm.averaging.spares.initial_model import InitialModel
 from swarm.averaging.spares.last_holders import LastHolders
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
@@ -43,8 +44,7 @@ log = logging.getLogger(__name__)
 class Rebuilder:
     """Rebuilds fragments that this peer is about to hold and that no peer has.
 
-    `fragments` and `layouts` describe the whole run. `blocks_at` returns the name of the model's list of blocks,
-    such as transformer.h."""
+    `fragments` and `layouts` describe the whole run."""
 
     def __init__(
         self,
@@ -54,15 +54,14 @@ class Rebuilder:
         layouts: Mapping[int, FragmentLayout],
         holders: LastHolders,
         holdings: Holdings,
-        *,
-        blocks_at: Callable[[], str],
+        initial_model: InitialModel,
     ) -> None:
         self._context = context
         self._synchronizer = synchronizer
         self._fragments = fragments
         self._layouts = layouts
         self._holdings = holdings
-        self._blocks_at = blocks_at
+        self._initial_model = initial_model
         self._holders = holders
         self.is_waiting = False
         """Whether `rebuild` waits for a holder"""
@@ -143,13 +142,14 @@ class Rebuilder:
         after = min((other for other in tips if other > index), default=None)
         states = [await self._state(other) for other in (before, after) if other is not None]
         spec, layout = self._fragments[index], self._layouts[index]
+        blocks_at = self._initial_model.blocks_at()
         blocks: dict[int, dict[str, torch.Tensor]] = {}
         for state in states:
             first, end = self._fragments[state.fragment].blocks
             number = end - 1 if state.fragment < index else first
             views = dict(self._layouts[state.fragment].views(state.weights))
-            blocks[number] = of_block(views, self._blocks_at(), number)
-        tensors = interpolate_blocks(dict(layout.views(start.weights)), self._blocks_at(), spec.blocks, blocks)
+            blocks[number] = of_block(views, blocks_at, number)
+        tensors = interpolate_blocks(dict(layout.views(start.weights)), blocks_at, spec.blocks, blocks)
         weights = layout.flatten(tensors)
         tokens = min(state.tokens for state in states) // 2
         return GlobalState(index, 0, tokens, weights, tuple(torch.zeros(buffer.numel()) for buffer in start.buffers))

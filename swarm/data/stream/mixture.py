@@ -76,7 +76,7 @@ class ActivePhase:
 class Mixture:
     """A TextStream. Only one thread may draw batches; `close` and `state` may be called from any.
 
-    `sources(phase number, source name)` gives the rows of a source, `phase_at(swarm tokens)` the number of the phase.
+    `sources` has the rows by the number of a phase and the name of a source. `phase_at(swarm tokens)` is that number.
     `open_mixture` makes one for a run."""
 
     may_wait = True
@@ -84,7 +84,7 @@ class Mixture:
     def __init__(
         self,
         phases: list[PhaseConfig],
-        sources: Callable[[int, str], RowSource],
+        sources: Mapping[tuple[int, str], RowSource],
         division: Division,
         *,
         sequence_length: int,
@@ -165,7 +165,7 @@ class Mixture:
             for name in sorted(self._phases[number].mixture.keys() - checked):
                 checked.add(name)
                 try:
-                    self._sources(number, name).check_first_sample()
+                    self._sources[number, name].check_first_sample()
                 except SwarmError as error:
                     self._warn(f"phase {number + 1} needs the source {name!r}, which cannot be read: {reason(error)}")
 
@@ -215,7 +215,7 @@ class Mixture:
         return phase
 
     def _make_feed(self, number: int, name: str) -> Feed:
-        source = self._sources(number, name)
+        source = self._sources[number, name]
         return DividedFeed(
             source, self._division, phase=number, clock=self._clock, changed=self._changed, pause=self._pause
         )
@@ -304,7 +304,7 @@ def open_mixture(
     }
     return Mixture(
         phases,
-        lambda number, name: sources[number, name],
+        sources,
         division or Division(reader),
         sequence_length=run.train.sequence_length,
         swarm_tokens=swarm_tokens,

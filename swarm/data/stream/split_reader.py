@@ -155,12 +155,12 @@ class ChunkRows:
 class SplitReader:
     """Reads this peer's part of a shared text. Only one thread may draw rows; `split` and `report` are safe from any.
 
-    `read`: the slots that were read before a restart; `is_closed()` ends a wait for the first chunk."""
+    `read`: the slots that were read before a restart; the event `closed` ends a wait for the first chunk."""
 
-    def __init__(
-        self, rows: ChunkRows, *, reader: str, read: Iterable[Slots] = (), is_closed: Callable[[], bool] = lambda: False
-    ) -> None:
-        self._source, self._store, self._is_closed = rows, rows.store, is_closed
+    def __init__(self, rows: ChunkRows, *, reader: str, read: Iterable[Slots] = (), closed: threading.Event) -> None:
+        self._source = rows
+        self._store = rows.store
+        self._closed = closed
         self._pass_slots = len(rows.chunks) * CHUNK_SLOTS
         self.split = PassSplit(reader, pass_slots=self._pass_slots, read=read)
         self._block = -1
@@ -215,7 +215,7 @@ class SplitReader:
             return slot
         while not self._store.wait_for_any(self._source.chunks, timeout_s=0):
             self._want(self.split.jump_target() // CHUNK_SLOTS)
-            if self._is_closed():
+            if self._closed.is_set():
                 raise TextClosed
             self._store.wait_for_any(self._source.chunks, timeout_s=CLOSE_CHECK_S)
         target = self.split.jump_target(None if self._store.is_complete else self._present_slots)

@@ -43,8 +43,7 @@ class CompanyKeeper:
         self._knows_company = bool(record.peers)
         """Whether other peers were training when this one left."""
         record = entry.remote.add_to_company(record, averager)
-        is_removed = network.membership.is_removed
-        self.company = LastActivePeers(averager, record, is_removed, read_names(entry.store))
+        self.company = LastActivePeers(averager, record, network.membership, read_names(entry.store))
 
     async def start(self, *, alone: bool) -> None:
         """Decide whether the peer may train, and keep its record up to date from now on. Raises HomeError."""

@@ -2,7 +2,7 @@
 start."""
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -11,7 +11,7 @@ import torch
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.context import RoundContext
-from swarm.averaging.spares.keeper import OpenStart
+from swarm.averaging.spares.initial_model import InitialModel
 from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER, Holder
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
@@ -51,11 +51,10 @@ class LocalWeights:
     """whether each of `states` is the run's initial state"""
     spares_fit: bool = True
     """whether there is memory to keep spare copies up to date"""
-    blocks_at: Callable[[], str] | None = None
-    """as in `Rebuilder`; None: lost fragments are not rebuilt"""
     saved: checkpoint.Checkpoint | None = None
     """The newest checkpoint, if it has been opened already. `restore_state` empties it too"""
-    open_start: OpenStart | None = None
+    initial_model: InitialModel | None = None
+    """Without it, lost fragments are not rebuilt."""
 
 
 @dataclass(frozen=True)
@@ -151,8 +150,7 @@ def restore_state(
             keep_left_history=partial(checkpoint.keep_left_history, store, run.fragments),
             spare_store=disk,
             specs=held.fragments,
-            blocks_at=held.blocks_at,
-            open_start=held.open_start,
+            initial_model=held.initial_model,
         )
         averager.last_holders.resume(last_holders, rebuilds=rebuilds)
         context.colleagues.add(load_colleagues(store))

@@ -133,7 +133,9 @@ class Person:
             swarm_tokens=lambda: self._state().tokens,
             total_tokens=lambda: TOTAL_TOKENS,
         )
-        self.company = LastActivePeers(self.averager, self.record, self.room.removed.__contains__)
+        self.company = LastActivePeers(
+            self.averager, self.record, SimpleNamespace(is_removed=self.room.removed.__contains__)
+        )
 
     def hear(self, statuses):
         self._alive = statuses

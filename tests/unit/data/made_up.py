@@ -80,7 +80,7 @@ class World:
     def mixture(self, state: Any = None) -> Mixture:
         made = Mixture(
             self.phases,
-            lambda phase, name: self.sources[phase, name],
+            self.sources,
             Division("anna"),
             sequence_length=LENGTH,
             swarm_tokens=lambda: self.tokens,

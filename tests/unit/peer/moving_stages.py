@@ -7,7 +7,7 @@ from unittest import mock
 import torch
 
 from simulators import simulated_swarm
-from simulators.faults.files import SimulatedSpares
+from simulators.faults.files import SimulatedSpares, SimulatedStart
 from simulators.faults.fragments import layouts_with
 from simulators.faults.shortcuts import shortcuts
 from simulators.placement import stages_within
@@ -47,7 +47,7 @@ class Stage(Peer):
     def __init__(self, world, span, *, joined_through=None, has_spares=True, fragment_bytes=0):
         key = Keypair(world.around.rng.randbytes(32))
         spares = SimulatedSpares(world.around.starts, 1) if has_spares else None
-        super().__init__(world, key, range(*span), spare_store=spares, specs=SPECS, blocks_at=lambda: "h")
+        super().__init__(world, key, range(*span), spare_store=spares, specs=SPECS, initial_model=SimulatedStart())
         vars(self.averager.context)["trusted"] = {(joined_through or self).id}
         self.stepped_at = 0.0
         self._weights_of_size = {"weights": torch.empty(fragment_bytes, dtype=torch.uint8, device="meta")}

@@ -6,6 +6,7 @@ from functools import partialmethod
 
 import pytest
 
+from simulators.faults.files import SimulatedStart
 from simulators.faults.scenario import outcome_of
 from simulators.faults.schedule import draw
 from simulators.week.swarm import HOUR, MINUTE, Friend
@@ -222,7 +223,7 @@ def test_last_holder_hands_over_or_hears_the_cost(has_spares, join):
 
 def test_first_spare_copy_comes_from_the_hub_even_beyond_the_write_budget(monkeypatch):
     async def story(swarm):
-        build = partialmethod(Friend._build, open_start=swarm.around.starts.__getitem__)
+        build = partialmethod(Friend._build, initial_model=SimulatedStart(swarm.around.starts))
         monkeypatch.setattr(Friend, "_build", build)
         swarm.has_spares = True
         owner, ada = [swarm.add(100, holds=(index,)) for index in (0, 1)]

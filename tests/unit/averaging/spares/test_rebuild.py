@@ -12,6 +12,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from simulators.faults.files import SimulatedStart
 from simulators.simulated_swarm import Peer, World, play
 from swarm.averaging.spares import last_holders, rebuild
 from swarm.averaging.spares.keeper import SpareKeeper
@@ -112,7 +113,7 @@ def test_every_value_lies_between_its_neighbors(first: int, length: int, gap: in
 
 
 def make_peer(world: World, key: Keypair, holds: Collection[int], **options: object) -> Peer:
-    return Peer(world, key, holds, specs=SPECS, blocks_at=lambda: "h", **options)
+    return Peer(world, key, holds, specs=SPECS, initial_model=SimulatedStart(), **options)
 
 
 def make_swarm(
