@@ -309,8 +309,8 @@ Listener = Callable[[Event], None]
 class Bus:
     """Delivers each event to every listener, in order. Thread-safe; listeners must not block."""
 
-    def __init__(self) -> None:
-        self._listeners: list[Listener] = []
+    def __init__(self, *listeners: Listener) -> None:
+        self._listeners = list(listeners)
         self._lock = threading.RLock()
 
     def listen(self, listener: Listener) -> None:
@@ -325,3 +325,7 @@ class Bus:
     def warn(self, text: str) -> None:
         """Emit a warning that has no topic, and is never withdrawn."""
         self.emit(Warning(text))
+
+
+UNHEARD = Bus()
+"""The default for parts whose events nobody needs. Never listen to it."""

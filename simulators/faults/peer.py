@@ -30,7 +30,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, StateError
-from swarm.events import Event
+from swarm.events import Bus, Event
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import Retention
 from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
@@ -199,7 +199,7 @@ class Peer(Endpoint):
             self,
             self,
             self.at_boundary,
-            self.emit,
+            Bus(self.emit),
             retention=keep,
             spool=self.disk.spool,
             saved=SimulatedStates(self.disk.spool, self.disk.files, self.disk.in_checkpoints),

@@ -25,6 +25,7 @@ from simulators.faults.scenario import Outcome, Scenario
 from simulators.faults.schedule import Crash, Fault, Hang, Join, Resume, Schedule, Stop
 from swarm.averaging.company import THE_OWNER, LastActivePeers
 from swarm.averaging.gate import Reason
+from swarm.events import Bus
 from swarm.host.hardware.retention import Retention
 from swarm.model.specs import FragmentSpec
 from swarm.network.access.membership import Membership
@@ -123,7 +124,7 @@ class ReturningPeer(Peer):
         specs = [FragmentSpec(index, (index, index + 1), ()) for index in range(self.around.run.fragments)]
         super()._build(keep, spare_store=disk.spares, specs=specs, initial_model=SimulatedStart())
         self.averager.last_holders.resume(disk.holders)
-        self.watch = HangWatch(self.averager.gate, self.events.append)
+        self.watch = HangWatch(self.averager.gate, Bus(self.events.append))
 
     def _begin_serving(self) -> None:
         self.company = LastActivePeers(self.averager, self.disk.company, Membership())

@@ -31,7 +31,7 @@ from swarm.checkpoint.autosave import Autosave
 from swarm.checkpoint.state_io import StateReader
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerGone, PeerRefused, StateError, SwarmError
-from swarm.events import Round
+from swarm.events import Bus, Round
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.host.spool import DiskSpool
@@ -132,7 +132,7 @@ class Story:
             self._disk.states = {}
             self._disk.commits = {}
         self._member = self._start(Member, 0, self._disk)
-        self._saving = Autosave(self._member.events.append, store=self._member.averager.context.states)
+        self._saving = Autosave(Bus(self._member.events.append), store=self._member.averager.context.states)
 
     async def _wait(self, seconds: float) -> None:
         """A peer with damaged files starts again, as in peer/process.py."""

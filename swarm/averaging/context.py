@@ -30,7 +30,7 @@ from swarm.averaging.state.slow_uploads import SlowUploads
 from swarm.averaging.state.state_store import StateStore
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
-from swarm.events import Event, Warning
+from swarm.events import UNHEARD, Bus, Event, Warning
 from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
@@ -108,7 +108,7 @@ class RoundContext:
     endpoint: Messenger
     directory: Directory
     at_boundary: AtBoundary
-    emit: Callable[[Event], None]
+    bus: Bus
     retention: Retention = FULL_RETENTION
     trusted: Collection[str] = ()
     """These are the ids of the peers in this one's join command, or its own if it begins the run."""
@@ -165,6 +165,9 @@ class RoundContext:
         self._journal: ContributionJournal | None = None
         self._texts: RequiredTexts | None = None
 
+    def emit(self, event: Event) -> None:
+        self.bus.emit(event)
+
     def for_spare_copies(self) -> RoundContext:
         """Return a context for the commits that spare copies follow.
 
@@ -172,7 +175,7 @@ class RoundContext:
         and the request windows of its rounds."""
         quiet = replace(
             self,
-            emit=lambda event: None,
+            bus=UNHEARD,
             at_boundary=_run_now,
             spool=MemorySpool(is_full=True),
             retention=self.retention.in_memory(),

@@ -20,7 +20,7 @@ from swarm.checkpoint import checkpoint
 from swarm.checkpoint import state_io as state_file
 from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.errors import DiskFull, HomeError, StateError
-from swarm.events import Event, Warning
+from swarm.events import Bus, Warning
 from swarm.home.entries import UNREADABLE
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
@@ -45,13 +45,13 @@ class Autosave:
 
     def __init__(
         self,
-        emit: Callable[[Event], None],
+        bus: Bus,
         *,
         clock: Callable[[], float] = time.monotonic,
         store: StateStore | None = None,
         tokens: int = 0,
     ) -> None:
-        self._emit = emit
+        self._bus = bus
         self._clock = clock
         self._lock = threading.Lock()
         self._written: list[str] = []
@@ -156,18 +156,18 @@ class Autosave:
             except OSError as error:  # an older checkpoint cannot be read
                 problem = str(error)
             if any(state.has_damaged_files for state in states):
-                self._emit(Warning(f"{NOT_WRITTEN}: {problem}. {DAMAGE_ADVICE}"))
+                self._bus.emit(Warning(f"{NOT_WRITTEN}: {problem}. {DAMAGE_ADVICE}"))
                 raise StateError(NOT_WRITTEN, why=problem or "", do=DAMAGE_ADVICE)
             if self._written != newest:
                 if self._failing_since is None:
                     self._failing_since = began
                     if not is_stopping and not averager.leaving:
-                        self._emit(Warning(f"{NOT_WRITTEN}: {problem}", FAILURE_TOPIC))
+                        self._bus.emit(Warning(f"{NOT_WRITTEN}: {problem}", FAILURE_TOPIC))
                 wears_disk = has_written and self._budget.steady_interval_s(num_bytes) > MAX_UNSAVED_S
                 self._next_at = self._latest_at = began + (MAX_UNSAVED_S if wears_disk else AUTOSAVE_S)
                 raise HomeError(NOT_WRITTEN, why=problem or "", do="free some disk space, and leave the peer running")
             if self._failing_since is not None and not is_stopping:
-                self._emit(Warning("checkpoints are written again", FAILURE_TOPIC, is_over=True))
+                self._bus.emit(Warning("checkpoints are written again", FAILURE_TOPIC, is_over=True))
             self._failing_since = None
             interval_s = max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
             self._next_at = began + interval_s

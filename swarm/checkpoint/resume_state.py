@@ -17,7 +17,7 @@ committed or pending (I2):
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +32,7 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.checkpoint import tensor_file
 from swarm.codec.quantise import QuantizedVector
 from swarm.errors import HomeError
+from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.host import operations
 from swarm.host.files import atomic_write, remove_file, remove_folder, sync_folder, when_not_in_use
@@ -72,9 +73,9 @@ class _Manifest(BaseModel):
 class PausedState:
     """The paused state of one run. Read errors are only warnings, since a peer can continue from its checkpoint."""
 
-    def __init__(self, store: RunStore, *, warn: Callable[[str], None]) -> None:
+    def __init__(self, store: RunStore, *, bus: Bus) -> None:
         self._folder = store.paused
-        self._warn = warn
+        self._bus = bus
         self._manifest = _Manifest()
         self._lock = threading.Lock()
         """For the manifest, which rounds change while tensors are being written"""
@@ -93,7 +94,9 @@ class PausedState:
         except FileNotFoundError:
             return None
         except OSError, ValidationError:
-            self._warn(f"{self._folder / MANIFEST} is damaged and was ignored; this peer continues without its drift")
+            self._bus.warn(
+                f"{self._folder / MANIFEST} is damaged and was ignored; this peer continues without its drift"
+            )
             return None
         saved = self._manifest.fragments
         self._manifest.fragments = {}
@@ -101,7 +104,7 @@ class PausedState:
             ledger = ledgers.get(index)
             if ledger is None or ledger.state.digest not in (entry.base, *entry.later):
                 if entry.tokens:
-                    self._warn(
+                    self._bus.warn(
                         f"{entry.tokens} tokens of fragment {index} from before the last stop are discarded: this peer"
                         " does not continue with the same version of it"
                     )
@@ -136,7 +139,7 @@ class PausedState:
                     else:
                         changed.append(index)
         if changed:
-            self._warn("the inner optimizer was reset: its precision has changed since the last stop")
+            self._bus.warn("the inner optimizer was reset: its precision has changed since the last stop")
         self.delete()
 
     # -- at a stop: `take_snapshot`, a checkpoint of its states, `save` -----------------------------------------------
@@ -259,7 +262,7 @@ class PausedState:
         try:
             yield
         except (OSError, SafetensorError) as error:
-            self._warn(f"{path} is damaged and was ignored: {error}")
+            self._bus.warn(f"{path} is damaged and was ignored: {error}")
 
     def _drift_path(self, index: int, tokens: int) -> Path:
         return self._folder / f"drift-{index:03d}-{tokens}.safetensors"

@@ -5,11 +5,12 @@ the old and the new file are both there for a moment. A damaged copy is deleted 
 copies, too.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.checkpoint.state_io import read_state, write_state
 from swarm.errors import DiskFull, HomeError, one_line
+from swarm.events import UNHEARD, Bus
 from swarm.home.entries import UNREADABLE
 from swarm.home.run_store import RunStore
 from swarm.home.transaction import numbered_folders
@@ -33,13 +34,13 @@ class SpareDisk:
         room_bytes: int,
         numels: Mapping[int, int],
         num_buffers: int,
-        warn: Callable[[str], None] = lambda text: None,
+        bus: Bus = UNHEARD,
     ) -> None:
         self.room_bytes = self._limit_bytes = room_bytes
         self._store = store
         self._numels = numels
         self._num_buffers = num_buffers
-        self._warn = warn
+        self._bus = bus
         self._tips: dict[int, Tip] = {}
         for fragment in (int(path.name) for path in numbered_folders(store.spares)):
             try:
@@ -107,12 +108,12 @@ class SpareDisk:
                 write_spare(self._store, state)
                 self._tips[state.fragment] = state.tip
         except (HomeError, OSError) as error:
-            self._warn(f"fragment {state.fragment} of a checkpoint is not kept as a spare copy: {one_line(error)}")
+            self._bus.warn(f"fragment {state.fragment} of a checkpoint is not kept as a spare copy: {one_line(error)}")
 
     def drop(self, fragment: int) -> None:
         self._tips.pop(fragment, None)
         garbage.drop(self._store, [spare_path(self._store, fragment)])
 
     def _drop_damaged(self, fragment: int, error: Exception) -> None:
-        self._warn(f"the spare copy of fragment {fragment} is damaged and was dropped: {one_line(error)}")
+        self._bus.warn(f"the spare copy of fragment {fragment} is damaged and was dropped: {one_line(error)}")
         self.drop(fragment)

@@ -5,7 +5,6 @@ changes.
 """
 
 import math
-from collections.abc import Callable
 from statistics import fmean
 
 from transformers import PreTrainedTokenizerBase
@@ -16,7 +15,7 @@ from swarm.data.text.general_text import GENERAL_TEXT as GENERAL_TEXT
 from swarm.data.text.general_text import general_row, is_pretrained
 from swarm.evaluation.dataset import GENERAL_SOURCE, Example, text_example
 from swarm.evaluation.measurement import Measurement
-from swarm.events import FORGETTING_TOPIC, Event, Validation, Warning
+from swarm.events import FORGETTING_TOPIC, Bus, Validation, Warning
 
 FORGETTING_NATS = 0.5
 """A rise of the loss by this much multiplies the perplexity by 1.65"""
@@ -64,8 +63,8 @@ def with_general_loss(card: Scorecard, original: Measurement, trained: Measureme
 class ForgettingWatch:
     """Warns once while a run trains, and withdraws the warning if the model recovers."""
 
-    def __init__(self, emit: Callable[[Event], None], advice: str = ADVICE) -> None:
-        self._emit = emit
+    def __init__(self, bus: Bus, advice: str = ADVICE) -> None:
+        self._bus = bus
         self._advice = advice
         self._has_warned = False
 
@@ -75,7 +74,7 @@ class ForgettingWatch:
         warning = describe_forgetting(first.general_loss, result.general_loss, self._advice)
         if warning and not self._has_warned:
             self._has_warned = True
-            self._emit(Warning(warning, FORGETTING_TOPIC))
+            self._bus.emit(Warning(warning, FORGETTING_TOPIC))
         elif self._has_warned and result.general_loss < first.general_loss + FORGETTING_NATS / 2:
             self._has_warned = False
-            self._emit(Warning("the model has recovered on general text", FORGETTING_TOPIC, is_over=True))
+            self._bus.emit(Warning("the model has recovered on general text", FORGETTING_TOPIC, is_over=True))

@@ -106,7 +106,7 @@ class GroupMember:
         if self._relay:
             self._emit(Check("relay", relay_notice(self._relay), 0.0))
         polling = self._poller.run_forever(
-            self._home / WORK_FOLDER, Mismatches(self._emit), use_mdns=self._config.mdns == "on", relay=self._relay
+            self._home / WORK_FOLDER, Mismatches(Bus(self._emit)), use_mdns=self._config.mdns == "on", relay=self._relay
         )
         self._polling = asyncio.create_task(polling)
         try:

@@ -31,7 +31,7 @@ from swarm.data.text.general_text import is_pretrained
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import trained_tokenizer
 from swarm.errors import NetworkError, SwarmError
-from swarm.events import Check, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.host.hardware.device import release_cached_memory
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
@@ -408,7 +408,7 @@ def preview_precision(plan: HoldingPlan, config: PeerConfig, device: torch.devic
     run = plan.planner.run
     mode = plan.planner.memory_mode
     events: list[Any] = []
-    check = PrecisionCheck(run, mode, device, emit=events.append)
+    check = PrecisionCheck(run, mode, device, bus=Bus(events.append))
     if not (check.is_needed and is_pretrained(run)):
         return []
     first, end = (sum(size.num_blocks for size in plan.planner.sizes[:cut]) for cut in plan.fragment_span)
@@ -418,7 +418,7 @@ def preview_precision(plan: HoldingPlan, config: PeerConfig, device: torch.devic
         mode = replace(mode, home=None)
         held = mode.build_model(run, device, part=plan.fragment_span, weights_from=config.base, with_states=False)
         mode.prepare_model(held.model, device)
-        PrecisionCheck(run, mode, device, emit=events.append).check_first_stage(held.stage, config.base)
+        PrecisionCheck(run, mode, device, bus=Bus(events.append)).check_first_stage(held.stage, config.base)
         del held
         gc.collect()  # a model has reference cycles
         release_cached_memory()

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from swarm.config import RunConfig
 from swarm.errors import NetworkError
-from swarm.events import Warning
+from swarm.events import UNHEARD, Bus, Warning
 from swarm.host.processes import interruptible_result
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
 from swarm.network.discovery import join
@@ -65,7 +65,7 @@ class _Stoppable(Protocol):
 class Network:
     """A peer's connections: its daemon, its links, the DHT and the directory of peers.
 
-    `max_upload`: bytes per second; `memory_bytes`: main memory that this program may use; `emit` gets the warnings
+    `max_upload`: bytes per second; `memory_bytes`: main memory that this program may use; `bus` gets the warnings
     about who must update, and about a daemon that hangs."""
 
     def __init__(
@@ -75,12 +75,12 @@ class Network:
         clock: Callable[[], float] = time.time,
         max_upload: float = math.inf,
         memory_bytes: float = math.inf,
-        emit: Callable[[Warning], None] = lambda warning: None,
+        bus: Bus = UNHEARD,
     ) -> None:
         raise_open_file_limit()
         self.membership = Membership(clock=clock)
         """Decides which peers this one admits. Set what is known about the run here before `start`"""
-        self.mismatches = Mismatches(emit)
+        self.mismatches = Mismatches(bus)
         self.keypair = keypair
         self.peer_id = keypair.peer_id
         self.clock = clock
@@ -103,7 +103,7 @@ class Network:
         self.maddrs: list[str] = []
         self.daemon_silent_s = 0.0
         """How long the daemon has not answered, without the time in which this process was asleep"""
-        self._emit = emit
+        self._bus = bus
         self._listen: list[str] = []
         self._parts: list[_Stoppable] = []
         """What has been created so far; they stop in the reverse order"""
@@ -259,9 +259,9 @@ class Network:
         self.daemon_silent_s = seconds
         if seconds >= DAEMON_WARNING_S and not was_reported:
             text = "the libp2p daemon stands still, so this peer reaches no others. It exits unless that ends soon"
-            self._emit(Warning(text, DAEMON_TOPIC))
+            self._bus.emit(Warning(text, DAEMON_TOPIC))
         elif was_reported and not seconds:
-            self._emit(Warning("the libp2p daemon answers again", DAEMON_TOPIC, is_over=True))
+            self._bus.emit(Warning("the libp2p daemon answers again", DAEMON_TOPIC, is_over=True))
 
     async def enter(self, run: RunConfig, memory: AccessMemory | None = None) -> None:
         """Apply the run's access rules, once its config is known. `memory`: as in `Membership.enter`."""

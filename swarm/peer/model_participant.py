@@ -250,7 +250,7 @@ class Participant(BaseParticipant, LossListener):
         for callback in self.callbacks:
             callback.on_restore(self)
         precision = PrecisionCheck(
-            run, memory_mode, self.device, emit=self.bus.emit, has_room_for_float16=plan.has_room_for_float16
+            run, memory_mode, self.device, bus=self.bus, has_room_for_float16=plan.has_room_for_float16
         )
         precision.check_first_stage(held.stage, self.entry.base_folder)
         self.role = CaughtUp(dataclasses.replace(plan, precision=precision), role.held_tensors, held, builder)

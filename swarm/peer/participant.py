@@ -147,7 +147,7 @@ class BaseParticipant(ABC):
             self._advance(PeerPhase.CLOSED)
             raise
         self.run = self.entry.run
-        self._saver = Saver(self.entry.store, Autosave(self.bus.emit))
+        self._saver = Saver(self.entry.store, Autosave(self.bus))
         try:
             self._check_run()
             for callback in self.callbacks:
@@ -394,7 +394,7 @@ class BaseParticipant(ABC):
         self.name = self.home.remembered_name(self.config.name) or friendly_name(self.keypair.peer_id)
         max_upload = self.config.max_upload or math.inf
         memory_bytes = min(available_bytes(), self.config.max_memory or math.inf)
-        self.network = Network(self.keypair, max_upload=max_upload, memory_bytes=memory_bytes, emit=self.bus.emit)
+        self.network = Network(self.keypair, max_upload=max_upload, memory_bytes=memory_bytes, bus=self.bus)
 
     def _enter_swarm(self, choice: RunChoice) -> SwarmEntry:
         config = self.config
@@ -441,7 +441,7 @@ class BaseParticipant(ABC):
         self._retirement = Retirement(self.run, store, self.network, self._own_fragments(), self.config.spare_disk)
         self._retirement.listen()
         serve_progress(self.network.endpoint)
-        self._join_command = JoinCommand(self.entry, self.network, self.home, self.bus.emit)
+        self._join_command = JoinCommand(self.entry, self.network, self.home, self.bus)
 
     def _resume_result(self) -> bool:
         """Serve the stored result instead of training. Return False if there is none that still holds."""
@@ -477,7 +477,7 @@ class BaseParticipant(ABC):
         restored = restore_state(
             weights, context, self.network, self.entry.store, spare_disk=spare_disk, rebuilds=self.config.rebuild
         )
-        autosave = Autosave(self.bus.emit, store=restored.averager.context.states, tokens=restored.saved_tokens)
+        autosave = Autosave(self.bus, store=restored.averager.context.states, tokens=restored.saved_tokens)
         self._saver = Saver(self.entry.store, autosave, restored.paused, text)
         self._check("state", restored.summary, began)
         self._install(restored.averager)
@@ -493,7 +493,7 @@ class BaseParticipant(ABC):
             self.network.endpoint,
             self.network.directory,
             self._at_boundary_in_thread if has_large_fragments else self.boundary,
-            self.bus.emit,
+            self.bus,
             retention,
             self.entry.trusted,
             server=self.entry.server,

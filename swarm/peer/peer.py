@@ -202,7 +202,7 @@ class Peer:
         participant.start()
         on_ready()
         return_wait = ReturnWait(participant, self._config)
-        hang_watch = HangWatch(participant.averager.gate, self._bus.emit) if participant.averager else None
+        hang_watch = HangWatch(participant.averager.gate, self._bus) if participant.averager else None
         while not self._stop.asked:
             participant.set_limits(self._steering.config)
             time.sleep(POLL_S)

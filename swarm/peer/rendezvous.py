@@ -87,7 +87,7 @@ class _RendezvousPeer:
                 self._show(Activity("paused", reason))
                 time.sleep(_POLL_S)
                 continue
-            network = Network(Keypair(self._home.key_bytes()), memory_bytes=_MEMORY_BYTES, emit=self._bus.emit)
+            network = Network(Keypair(self._home.key_bytes()), memory_bytes=_MEMORY_BYTES, bus=self._bus)
             try:
                 self._start(network)
                 on_ready()

@@ -80,7 +80,7 @@ class PeerViews(PeerCallback):
         self._recorded_runs.add(store.folder)
         self.dashboard.enter(store)
         store_role(store, self._config.role)
-        journal = Journal(store, warn=self._bus.warn)
+        journal = Journal(store, bus=self._bus)
         self._stack.callback(journal.close)
         self._bus.listen(journal)
 

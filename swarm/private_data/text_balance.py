@@ -94,9 +94,9 @@ class TextBalance:
         self._claimed_step_at = time.monotonic()
         self._shown_texts: list[RunText] = []
         self._shown_unlisted: set[str] = set()
-        self._warning = text_messages.LastingWarning(BALANCE_TOPIC, context.emit)
-        self._left_out = text_messages.LastingWarning(LEFT_OUT_TOPIC, context.emit)
-        self._cut = text_messages.LastingWarning(CUT_TOPIC, context.emit)
+        self._warning = text_messages.LastingWarning(BALANCE_TOPIC, context.bus)
+        self._left_out = text_messages.LastingWarning(LEFT_OUT_TOPIC, context.bus)
+        self._cut = text_messages.LastingWarning(CUT_TOPIC, context.bus)
         pacer.control(context.gate)
         context.require_texts(self)
 

@@ -4,12 +4,12 @@ import contextlib
 import math
 import shlex
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from swarm.averaging.state.control import MAX_TEXTS, Amendment, RunText
 from swarm.config.hours import format_clock_time
 from swarm.errors import SwarmError
-from swarm.events import Check, Event, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.home.run_store import RunStore
 from swarm.network.wire.records import Status
 from swarm.private_data.listing import TextPeer, personal_text
@@ -24,9 +24,9 @@ WARN_S = 5.0
 class LastingWarning:
     """Emits a warning once its problem has lasted for `WARN_S`, and withdraws it when the problem is over."""
 
-    def __init__(self, topic: str, emit: Callable[[Event], None]) -> None:
+    def __init__(self, topic: str, bus: Bus) -> None:
         self._topic = topic
-        self._emit = emit
+        self._bus = bus
         self.problem = ""
         self._shown = ""
         self._since = 0.0
@@ -37,7 +37,7 @@ class LastingWarning:
             self._since = now
         if problem != self._shown and (not problem or now - self._since >= WARN_S):
             self._shown = problem
-            self._emit(Warning(problem or solved, self._topic, is_over=not problem))
+            self._bus.emit(Warning(problem or solved, self._topic, is_over=not problem))
 
 
 def describe_state(view: TextView) -> str:

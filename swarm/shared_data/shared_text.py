@@ -68,7 +68,7 @@ class SharedText(TextSource):
         budget = text_budget_bytes(config.spare_disk, store.folder)
         self._max_bytes = math.inf if self._is_origin else budget
         self._cleaner = ChunkCleaner(run, network.keypair)
-        self._fetcher = TextFetcher(network, self._cleaner, warn=self._bus.warn)
+        self._fetcher = TextFetcher(network, self._cleaner, bus=self._bus)
         self._fetching: concurrent.futures.Future[None] | None = None
         self._following: concurrent.futures.Future[None] | None = None
         self._watching: concurrent.futures.Future[None] | None = None

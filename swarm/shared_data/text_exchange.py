@@ -30,6 +30,7 @@ from swarm.data.shared.chunk_store import MANIFEST_FILE, ChunkStore, max_compres
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.shared.manifest import MAX_MANIFEST_BYTES, TextChunk, TextManifest, parse_list
 from swarm.errors import BadMessage, NetworkError, PeerRefused
+from swarm.events import Bus
 from swarm.host.blobs import Blob
 from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
@@ -116,7 +117,7 @@ class _ChunkOffer:
 class TextFetcher:
     """Fetches a run's shared text from other peers, on the network's event loop."""
 
-    def __init__(self, network: Network, cleaner: ChunkCleaner, *, warn: Callable[[str], None]) -> None:
+    def __init__(self, network: Network, cleaner: ChunkCleaner, *, bus: Bus) -> None:
         self.limit_bytes = 0.0
         """Chunks are fetched in advance until the store has this size. Those that training needs are fetched in any
         case, and then others are deleted"""
@@ -124,7 +125,8 @@ class TextFetcher:
         """when the last chunk arrived"""
         self.problem = ""
         """why the last request has failed"""
-        self._network, self._warn = network, warn
+        self._network = network
+        self._bus = bus
         self._cleaner = cleaner
         self._offers: dict[str, _ChunkOffer] = {}
         self._ask_again_at: dict[str, float] = {}
@@ -293,7 +295,7 @@ class TextFetcher:
             return
         self._ask_again_at[peer_id] = math.inf if isinstance(error, BadMessage) else time.monotonic() + OFFER_S
         if isinstance(error, BadMessage):
-            self._warn(f"refused text from peer {peer_id[-6:]}, which is not asked again: {error.summary}")
+            self._bus.warn(f"refused text from peer {peer_id[-6:]}, which is not asked again: {error.summary}")
 
 
 def _most_bytes(chunks: Iterable[TextChunk]) -> int:

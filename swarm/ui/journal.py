@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from swarm.errors import HomeError
-from swarm.events import Complete, Event, Progress
+from swarm.events import Bus, Complete, Event, Progress
 from swarm.home.run_store import RunStore
 from swarm.host.files import atomic_write, open_private, read_at
 
@@ -26,11 +26,11 @@ _LINE_START = re.compile(rb'\{"time": ([0-9]+(?:\.[0-9]+)?), "event": "(\w+)"')
 class Journal:
     """A listener for `Bus.listen`.
 
-    Appends to an existing file. `warn` is called once if the journal has to stop. `clock` returns Unix time."""
+    Appends to an existing file. It warns once on `bus` if it has to stop. `clock` returns Unix time."""
 
-    def __init__(self, store: RunStore, *, warn: Callable[[str], None], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, store: RunStore, *, bus: Bus, clock: Callable[[], float] = time.time) -> None:
         self.path = store.events.path
-        self._warn = warn
+        self._bus = bus
         self._clock = clock
         self._descriptor: int | None = None
         try:
@@ -81,9 +81,9 @@ class Journal:
             self._descriptor = None
 
     def _stop(self, error: OSError | HomeError) -> None:
-        self.close()  # first, because `warn` can lead to another event
+        self.close()  # first, because a warning can lead to another event
         why = error.summary if isinstance(error, HomeError) else error.strerror or error
-        self._warn(f"no more events are written to {self.path}: {why}; training continues")
+        self._bus.warn(f"no more events are written to {self.path}: {why}; training continues")
 
     @staticmethod
     def _end_half_a_line(descriptor: int) -> None:

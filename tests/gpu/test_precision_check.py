@@ -13,7 +13,7 @@ from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
 from swarm.evaluation.online.evaluator import Evaluator
-from swarm.events import Check, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.host.hardware.device import choose_device
 from swarm.host.hardware.device_faults import COPY_STREAMS, STAGE_CODEC, faults_of
 from swarm.host.hardware.memory import precision_check_bytes
@@ -74,7 +74,9 @@ class Peer:
         self.step = TrainingStep(held.stage, held.fragments, self.run, **mode.step_options(device))
         self.events = []
         self.now = 0.0
-        self.check = PrecisionCheck(self.run, mode, device, emit=self.events.append, clock=lambda: self.now, **options)
+        self.check = PrecisionCheck(
+            self.run, mode, device, bus=Bus(self.events.append), clock=lambda: self.now, **options
+        )
         self.check.control(self.step.compute)
         self.check.check_first_stage(held.stage, None)
 

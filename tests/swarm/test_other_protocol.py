@@ -3,6 +3,7 @@
 import pytest
 
 from swarm.errors import NobodyAnswers, PeerRefused
+from swarm.events import Bus
 from swarm.network.network import Network
 from swarm.network.transport.greeting import Mismatches
 from swarm.network.wire.maddr import through
@@ -27,7 +28,7 @@ def warnings():
 @pytest.fixture
 def ada(nets, warnings) -> Network:
     network = nets.make("ada")
-    network.mismatches = Mismatches(lambda warning: warnings.append(warning.text))
+    network.mismatches = Mismatches(Bus(lambda warning: warnings.append(warning.text)))
     network.mismatches.names = {key_of("bo"): "Bo", key_of("rendezvous"): "the rendezvous peer"}
     return network
 

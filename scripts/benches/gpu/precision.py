@@ -15,6 +15,7 @@ import torch
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import trained_tokenizer
+from swarm.events import Bus
 from swarm.model.compute import compile_trials
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.train.checks.device_check import fastest_mode
@@ -35,7 +36,7 @@ def outcome(
     held = mode.build_model(run, device, with_states=False)
     mode.prepare_model(held.model, device)
     step = TrainingStep(held.stage, held.fragments, run, trials=trials, warn=print, **mode.step_options(device))
-    check = PrecisionCheck(run, mode, device, emit=lambda event: print(event, flush=True))
+    check = PrecisionCheck(run, mode, device, bus=Bus(lambda event: print(event, flush=True)))
     check.control(step.compute)
     check.check_first_stage(held.stage, None)
     for _ in range(0 if trials is None else TRIAL_STEPS):

@@ -29,6 +29,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.checkpoint.autosave import Autosave
 from swarm.codec.compiled import use_kernels
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.host.hardware import retention
 from swarm.host.hardware.averaging_memory import averaging_rows
@@ -128,7 +129,7 @@ async def measure(loop: StepLoop, options: argparse.Namespace, folder: Path) -> 
     began = time.process_time()
     for peer in peers:
         (folder / peer.name).mkdir()
-        Autosave(print, store=peer.averager.context.states).write(
+        Autosave(Bus(print), store=peer.averager.context.states).write(
             RunStore(folder / peer.name), peer.averager, dict, num_fragments=1
         )
     checkpoint_s = (time.process_time() - began) / len(peers)

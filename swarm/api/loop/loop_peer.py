@@ -128,7 +128,7 @@ class _JournalCallback(PeerCallback):
         self._stack = stack
 
     def on_run_known(self, participant: BaseParticipant) -> None:
-        journal = Journal(participant.entry.store, warn=participant.bus.warn)
+        journal = Journal(participant.entry.store, bus=participant.bus)
         participant.bus.listen(self._stack.enter_context(contextlib.closing(journal)))
 
 

@@ -107,7 +107,7 @@ class CommitApplier:
         self._refused: tuple[str, float] = "", 0.0
         """hash of a commit whose results no peer had, and when that was."""
         self._amended = NO_CHANGES, context.run
-        self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
+        self._own_share = OwnShare(context.run, fragment=fragment, bus=context.bus)
         self._model_rank = model_rank
         self._drift_age = DriftAge(ledger)
         self._lock = asyncio.Lock()

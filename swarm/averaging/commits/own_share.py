@@ -2,11 +2,10 @@
 
 import statistics
 from collections import deque
-from collections.abc import Callable
 
 from swarm.averaging.state.contribution import KeptShare, KeptShares, mean_share
 from swarm.config import RunConfig
-from swarm.events import Event, Warning
+from swarm.events import Bus, Warning
 
 SHARE_WINDOW_ROUNDS = 8
 LOW_SHARE, RECOVERED_SHARE = 0.5, 0.7
@@ -20,10 +19,11 @@ PRIVATE_REASON = "it is abnormally large. Check this peer's loss, its text and i
 
 
 class OwnShare:
-    def __init__(self, run: RunConfig, *, fragment: int, emit: Callable[[Event], None]) -> None:
+    def __init__(self, run: RunConfig, *, fragment: int, bus: Bus) -> None:
         self._is_reported = not run.averaging.method.is_exact
         self._reason = PRIVATE_REASON if run.is_private else OPEN_REASON
-        self._fragment, self._emit = fragment, emit
+        self._fragment = fragment
+        self._bus = bus
         self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
         self._speeds: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
         self._unused: deque[list[KeptShare]] = deque(maxlen=SHARE_WINDOW_ROUNDS - 1)
@@ -59,7 +59,7 @@ class OwnShare:
         if self.gives_up(kept):
             self._recent.clear()
             self._unused.clear()
-            self._emit(
+            self._bus.emit(
                 Warning(
                     f"this peer's work on fragment {self._fragment} was left out of {SHARE_WINDOW_ROUNDS} rounds in a "
                     "row; it is discarded, and training continues from the swarm's weights. Check the loss and your "
@@ -69,7 +69,7 @@ class OwnShare:
         else:
             if not self._has_discarded and any(map(self._is_stuck, kept)):
                 self._has_discarded = True
-                self._emit(
+                self._bus.emit(
                     Warning(
                         f"a part of this peer's work on fragment {self._fragment} differed too much from the others' "
                         f"in {SHARE_WINDOW_ROUNDS} rounds in a row, as it can after joining or a crash; that part is "
@@ -89,7 +89,7 @@ class OwnShare:
         is_fast = statistics.median(self._speeds) >= FAST_RATIO
         if mean < LOW_SHARE and not is_fast and not self._has_warned:
             self._has_warned = True
-            self._emit(
+            self._bus.emit(
                 Warning(
                     f"only {mean:.0%} of this peer's update counts in each round, and the rest waits for later rounds: "
                     f"{self._reason}",
@@ -98,4 +98,4 @@ class OwnShare:
             )
         elif mean > RECOVERED_SHARE and self._has_warned:
             self._has_warned = False
-            self._emit(Warning("most of this peer's update counts again", topic=SHARE_TOPIC, is_over=True))
+            self._bus.emit(Warning("most of this peer's update counts again", topic=SHARE_TOPIC, is_over=True))

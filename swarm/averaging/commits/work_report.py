@@ -2,10 +2,10 @@
 (state/agreement.py), or do not support the tokens that it counts (reduce/trust.py)."""
 
 import statistics
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from swarm.averaging.state.agreement import flagged_in_most
-from swarm.events import Event, Warning
+from swarm.events import Bus, Warning
 from swarm.network.access.peer_names import PeerNames
 
 OVERCOUNTED_ROUNDS = 4
@@ -17,10 +17,10 @@ OVERCOUNTS = "token count"
 class WorkReport:
     """One for each peer, on the network's event loop. Any thread may read `is_flagged`."""
 
-    def __init__(self, me: str, names: PeerNames, emit: Callable[[Event], None]) -> None:
+    def __init__(self, me: str, names: PeerNames, bus: Bus) -> None:
         self._me = me
         self._names = names
-        self._emit = emit
+        self._bus = bus
         self._flagged: dict[int, Collection[str]] = {}
         self._overcounted: dict[int, dict[str, int]] = {}
         """fragment -> peer id -> rounds in a row"""
@@ -62,11 +62,11 @@ class WorkReport:
         for peer_id in flagged_in_most(by_fragment):
             if self._me in (self._names.owner, peer_id) and peer_id not in reported:
                 reported.add(peer_id)
-                self._emit(Warning(self._text(fault, peer_id), topic=f"{fault} of {peer_id}"))
+                self._bus.emit(Warning(self._text(fault, peer_id), topic=f"{fault} of {peer_id}"))
         for peer_id in sorted(reported.difference(*by_fragment)):
             reported.remove(peer_id)
             text = f"the warning about the {fault} of {self._name(peer_id)} no longer applies"
-            self._emit(Warning(text, topic=f"{fault} of {peer_id}", is_over=True))
+            self._bus.emit(Warning(text, topic=f"{fault} of {peer_id}", is_over=True))
 
     def _name(self, peer_id: str) -> str:
         return "this peer" if peer_id == self._me else self._names.of(peer_id)

@@ -5,7 +5,7 @@ import logging
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from swarm.averaging.decisions import standing
@@ -14,7 +14,7 @@ from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, MIN_FOR_NORM, Produ
 from swarm.averaging.state import agreement, policy, result_size, scaling
 from swarm.averaging.state.vectors import Vector
 from swarm.config import RunConfig
-from swarm.events import Event, Warning
+from swarm.events import Bus, Warning
 from swarm.network.access.peer_names import UNKNOWN_NAMES, PeerNames
 
 MIN_CONTRIBUTORS = 3
@@ -116,10 +116,10 @@ def _exceeds(values: Vector, limit: float) -> bool:
 class Trust:
     """Weights the contributions to one fragment, at one of its reducers."""
 
-    def __init__(
-        self, run: RunConfig, *, fragment: int, emit: Callable[[Event], None], names: PeerNames = UNKNOWN_NAMES
-    ) -> None:
-        self._fragment, self._emit, self._trusts = fragment, emit, run.trusts
+    def __init__(self, run: RunConfig, *, fragment: int, bus: Bus, names: PeerNames = UNKNOWN_NAMES) -> None:
+        self._fragment = fragment
+        self._bus = bus
+        self._trusts = run.trusts
         self._averaging, self._is_exact = run.averaging, run.averaging.method.is_exact
         self._is_robust = run.averaging.robust and not self._is_exact
         self._measures_work = self._is_robust and run.loop is None
@@ -243,7 +243,7 @@ class Trust:
             self._report_too_few(len(weighting.kept))
         for peer_id, kept in weighting.kept.items():
             if peer_id in abnormal and version > 1 and self._is_news(f"left out {peer_id}"):
-                self._emit(
+                self._bus.emit(
                     Warning(
                         f"what {self._names.of(peer_id)} contributes to fragment {self._fragment} has an abnormal size"
                         " and is left out; if it is yours, look at its loss. It can also happen for a while after a"

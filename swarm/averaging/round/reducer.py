@@ -91,7 +91,7 @@ class PartReducer:
         self._feedback: dict[tuple[int, int], Feedback] = {}
         """by the first and the end block of a part."""
         self.archive = WorkArchive(context)
-        self.trust = Trust(context.run, fragment=applier.fragment, emit=context.emit, names=context.names)
+        self.trust = Trust(context.run, fragment=applier.fragment, bus=context.bus, names=context.names)
 
     async def expect(self, proposal: RoundProposal) -> None:
         """Take contributions to `proposal` from now on: this peer takes part in it."""

@@ -61,7 +61,7 @@ class StageValidator:
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
         self._is_overfitting = False
-        self._forgetting = ForgettingWatch(peer.bus.emit, forgetting_advice(peer.run))
+        self._forgetting = ForgettingWatch(peer.bus, forgetting_advice(peer.run))
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
 
     def start(self) -> None:

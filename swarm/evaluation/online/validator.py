@@ -119,7 +119,7 @@ class Validator:
         self._last_s = self._sampling_s = 0.0
         self._written_bytes = 0
         self._is_overfitting = False
-        self._forgetting = ForgettingWatch(peer.bus.emit, forgetting_advice(peer.run))
+        self._forgetting = ForgettingWatch(peer.bus, forgetting_advice(peer.run))
         self._had_room = True
         self._has_skipped_answers = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)

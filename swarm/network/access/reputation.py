@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from swarm.events import Event, Warning
+from swarm.events import Bus, Warning
 from swarm.network.access.peer_names import UNKNOWN_NAMES, PeerNames
 from swarm.network.wire.records import MAX_CAUGHT
 
@@ -47,12 +47,12 @@ class Reputation:
 
     def __init__(
         self,
-        emit: Callable[[Event], None],
+        bus: Bus,
         *,
         clock: Callable[[], float] = time.monotonic,
         names: PeerNames = UNKNOWN_NAMES,
     ) -> None:
-        self._emit = emit
+        self._bus = bus
         self._clock = clock
         self._names = names
         self._records: OrderedDict[str, _CheckResults] = OrderedDict()
@@ -127,7 +127,7 @@ class Reputation:
     def _catch(self, peer_id: str, record: _CheckResults, why: str) -> None:
         if record.caught_at is None:
             record.caught_at = self._clock()
-            self._emit(
+            self._bus.emit(
                 Warning(
                     f"{self._names.of(peer_id)} {why}: this peer now excludes it. If the machine is yours, check its"
                     f" memory and its version of swarm, and start this peer again{self._names.remedy(peer_id)}"

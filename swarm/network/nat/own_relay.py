@@ -1,11 +1,10 @@
 """A peer's use of its relay: follows the user's choice while the peer runs, and explains what does not connect."""
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 from swarm.config import PeerConfig
-from swarm.events import Check, Event, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.home.home import Home
 from swarm.host.system import shell_word
 from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_relay, stored_relay
@@ -22,10 +21,10 @@ class OwnRelay:
 
     `run_id`: of the run that the peer expects, if any. Raises SwarmError."""
 
-    def __init__(self, config: PeerConfig, home: Home, run_id: str | None, emit: Callable[[Event], None]) -> None:
+    def __init__(self, config: PeerConfig, home: Home, run_id: str | None, bus: Bus) -> None:
         self._home = home.path
         self._maddrs = config.initial_peers
-        self._emit = emit
+        self._bus = bus
         store_relay(home.path, config.relay)
         stored = stored_relay(home.run_folder(run_id, make=False)) if run_id else ""
         self._invited = relay_in(config.initial_peers) or stored
@@ -47,10 +46,10 @@ class OwnRelay:
         announced, was_online = "", True
         while True:
             if (relay := self.relay) != announced:
-                self._emit(Check("relay", f"{relay_notice(relay)} --relay off ends this." if relay else "off", 0.0))
+                self._bus.emit(Check("relay", f"{relay_notice(relay)} --relay off ends this." if relay else "off", 0.0))
                 await links.use(announced := relay)
             if (is_online := not relay or await links.go_online()) != was_online:
-                self._emit(
+                self._bus.emit(
                     Warning("the relay answers again" if is_online else _UNREACHABLE, "relay", is_over=is_online)
                 )
             was_online = is_online

@@ -5,12 +5,12 @@ rule that all peers of a run must apply alike. No other code asks which release 
 """
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from swarm.errors import NobodyAnswers, PeerRefused
-from swarm.events import Warning
+from swarm.events import UNHEARD, Bus, Warning
 from swarm.network.access.membership import NOT_ADMITTED
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.maddr import host_of
@@ -90,8 +90,8 @@ def must_update(reasons: Iterable[str]) -> NobodyAnswers:
 class Mismatches:
     """Remembers the peers that have another protocol, and tells the user once who must update."""
 
-    def __init__(self, emit: Callable[[Warning], None] = lambda warning: None) -> None:
-        self._emit = emit
+    def __init__(self, bus: Bus = UNHEARD) -> None:
+        self._bus = bus
         self.names: Mapping[str, str] = {}
         """What to call each peer that the user knows, by its id"""
         self._numbers: dict[str, int] = {}
@@ -113,10 +113,10 @@ class Mismatches:
         if peer_id in self.names:
             if peer_id not in self._named:
                 self._named.add(peer_id)
-                self._emit(Warning(advice, _topic(peer_id)))
+                self._bus.emit(Warning(advice, _topic(peer_id)))
         elif host not in self._unknown_hosts and len(self._unknown_hosts) < MAX_UNKNOWN_HOSTS:
             self._unknown_hosts.add(host)  # by host, since a command has another identity each time
-            self._emit(Warning(advice))
+            self._bus.emit(Warning(advice))
         return text
 
     def forget(self, peer_id: str) -> None:
@@ -124,7 +124,7 @@ class Mismatches:
         self._numbers.pop(peer_id, None)
         if peer_id in self._named:
             self._named.remove(peer_id)
-            self._emit(Warning(f"{self._describe(peer_id)} can connect again", _topic(peer_id), is_over=True))
+            self._bus.emit(Warning(f"{self._describe(peer_id)} can connect again", _topic(peer_id), is_over=True))
 
     def remark(self, peer_id: str) -> str:
         """What a forwarder adds to its refusal, so that the asker learns why that peer is missing."""

@@ -105,7 +105,7 @@ class PeerText:
         self._is_reader = True
         stream = self.source.open_stream(self._saved_position, division=self._division, longest_row=self._longest_row)
         if self._may_be_memorized():
-            self._passes = PassCounter(self.source.measure_own() or 1, self._bus.emit)
+            self._passes = PassCounter(self.source.measure_own() or 1, self._bus)
         for callback in participant.callbacks:
             stream = callback.on_text_open(participant, self, stream)
         return stream
@@ -168,7 +168,7 @@ class PeerText:
         if (summary := files.summary()) and (not self._is_shared or (is_sent and not is_origin)):
             readers = "; peers that hold later parts of the model can read them" if is_sent else ""
             self._bus.emit(Check("text", f"{summary}{readers}", round(time.monotonic() - began, 1)))
-        watch = TextWatch(run, store, files, self._bus.emit, is_shared=is_origin)
+        watch = TextWatch(run, store, files, self._bus, is_shared=is_origin)
         watch.begin(is_complete=stored_progress(store, run, is_quick=True).is_complete)
         self._watch = watch
 

@@ -3,14 +3,14 @@
 import json
 import shlex
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.shards import find_shards
 from swarm.errors import SwarmError
-from swarm.events import Check, Event, Warning
+from swarm.events import Bus, Check, Warning
 from swarm.home.run_store import RunStore
 from swarm.host.program import start_words
 from swarm.units import format_count, printable
@@ -29,13 +29,11 @@ class TextWatch:
 
     `is_shared`: the files are those that the run's shared text was made of."""
 
-    def __init__(
-        self, run: RunConfig, store: RunStore, files: LocalFiles, emit: Callable[[Event], None], *, is_shared: bool
-    ) -> None:
+    def __init__(self, run: RunConfig, store: RunStore, files: LocalFiles, bus: Bus, *, is_shared: bool) -> None:
         self._run = run
         self._store = store
         self._files = files
-        self._emit = emit
+        self._bus = bus
         self._is_shared = is_shared
         self._used: TextStamps | None = None
         self._told = ""
@@ -54,7 +52,9 @@ class TextWatch:
             self._warn(changes, is_complete=is_complete)
             return
         if changes:
-            self._emit(Check("text", f"has changed since the last start ({changes}); training uses the new text", 0.0))
+            self._bus.emit(
+                Check("text", f"has changed since the last start ({changes}); training uses the new text", 0.0)
+            )
         self._store.text_files.write_soon(json.dumps(now))
 
     def claim_step(self) -> bool:
@@ -87,7 +87,7 @@ class TextWatch:
             return
         self._told = changes
         if not changes:
-            self._emit(Warning("the text is unchanged", "text changed", is_over=True))
+            self._bus.emit(Warning("the text is unchanged", "text changed", is_over=True))
             return
         home = shlex.quote(str(self._store.home))
         anew = (
@@ -104,14 +104,15 @@ class TextWatch:
             advice = f"The run is complete, and has not trained on the change. {anew}"
         else:
             advice = "To train on it, stop this peer and start it again with the same command"
-        self._emit(Warning(f"the text has changed ({changes}). {advice}", "text changed"))
+        self._bus.emit(Warning(f"the text has changed ({changes}). {advice}", "text changed"))
 
 
 class PassCounter:
     """Warns a peer that has brought so little text that it trains on it many times."""
 
-    def __init__(self, text_tokens: int, emit: Callable[[Event], None]) -> None:
-        self._text_tokens, self._emit = max(1, text_tokens), emit
+    def __init__(self, text_tokens: int, bus: Bus) -> None:
+        self._text_tokens = max(1, text_tokens)
+        self._bus = bus
         self._tokens, self._warn_at = 0, MANY_PASSES
 
     def count(self, tokens: int) -> None:
@@ -120,7 +121,7 @@ class PassCounter:
         passes = self._tokens // self._text_tokens
         if passes >= self._warn_at:
             self._warn_at = 2 * passes
-            self._emit(
+            self._bus.emit(
                 Warning(
                     f"this peer has trained on its text ({format_count(self._text_tokens)} tokens) {passes} times, so "
                     "the model may memorise it. Add more text to your --data folder, or ask the person who started the "

@@ -4,12 +4,11 @@ Passes count their progress as operations (host/operations.py). One stands still
 longer than it ever has before. The peer then serves no layers, so that others take them over, and later exits.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from swarm.averaging.gate import Gate, Reason
 from swarm.errors import SwarmError
-from swarm.events import Event, Warning
+from swarm.events import Bus, Warning
 from swarm.host import operations
 from swarm.units import format_seconds
 
@@ -45,9 +44,9 @@ class Computing:
 
 
 class HangWatch:
-    def __init__(self, gate: Gate, emit: Callable[[Event], None]) -> None:
+    def __init__(self, gate: Gate, bus: Bus) -> None:
         self._gate = gate
-        self._emit = emit
+        self._bus = bus
         self.error: SwarmError | None = None
         """Set once the peer should exit"""
         self._last: tuple[float, Computing] | None = None
@@ -84,4 +83,4 @@ class HangWatch:
             f"a pass has stood still for {format_seconds(self._standing_s)}, far longer than any before it. This peer"
             " gives up its layers, and exits unless the pass ends soon"
         )
-        self._emit(Warning(text if is_stuck else "the pass has ended", HANG_TOPIC, is_over=not is_stuck))
+        self._bus.emit(Warning(text if is_stuck else "the pass has ended", HANG_TOPIC, is_over=not is_stuck))

@@ -3,11 +3,10 @@
 import contextlib
 import os
 import shlex
-from collections.abc import Callable
 
 from swarm.config.describe import model_name
 from swarm.errors import HomeError
-from swarm.events import NewAddress, Ready
+from swarm.events import Bus, NewAddress, Ready
 from swarm.home.address_key import with_key
 from swarm.home.home import Home
 from swarm.host.hub.gated_models import access_note
@@ -21,8 +20,11 @@ from swarm.peer.join.run_folder import join_command_note
 
 
 class JoinCommand:
-    def __init__(self, entry: SwarmEntry, network: Network, home: Home, emit: Callable[[Ready], None]) -> None:
-        self._entry, self._network, self._home, self._emit = entry, network, home, emit
+    def __init__(self, entry: SwarmEntry, network: Network, home: Home, bus: Bus) -> None:
+        self._entry = entry
+        self._network = network
+        self._home = home
+        self._bus = bus
         self._told: set[str] = set()
 
     @property
@@ -43,7 +45,7 @@ class JoinCommand:
         if has_own_home and run.access is not None and run.access.owner == network.peer_id:
             invite += f" --home {shlex.quote(str(self._home.path))}"  # it is typed in another terminal
         notes = [who_can_join(maddrs), access_note(run), KEYLESS_NOTE if keys.is_keyless else ""]
-        self._emit(
+        self._bus.emit(
             (NewAddress if self._told else Ready)(
                 run_id=run.run_id,
                 peer_id=network.peer_id,

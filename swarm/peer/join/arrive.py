@@ -265,7 +265,7 @@ class SwarmConnection:
         known = [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs] if is_resumed else []
         self._initial_maddrs = list(dict.fromkeys([*wanted, *known]))
         self._needs_peers = bool(wanted) and not has_state
-        self.own_relay = OwnRelay(config, home, run_id if run is None else run.run_id, self._bus.emit)
+        self.own_relay = OwnRelay(config, home, run_id if run is None else run.run_id, self._bus)
         attempts = [config.listen] if config.listen else list(listen_choices(home.listen_port))
         for attempt, listen in enumerate(attempts):
             try:

@@ -23,7 +23,6 @@ from swarm.checkpoint.resume_state import PausedState
 from swarm.checkpoint.spare_disk import SpareDisk
 from swarm.checkpoint.state_io import SavedFiles, StateReader
 from swarm.config import RunConfig
-from swarm.events import Warning
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.host.spool import SCRATCH_PREFIX, DiskSpool
@@ -95,10 +94,6 @@ def restore_state(
     """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
     can give it. `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
     run, num_buffers = context.run, outer_step.num_buffers(context.run)
-
-    def warn(text: str) -> None:
-        context.emit(Warning(text))
-
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
@@ -113,9 +108,9 @@ def restore_state(
     if _is_source_of_initial_states(run, network.peer_id):
         unheld = (file_bytes(numels[index], num_buffers) for index in numels if index not in held.states)
         room_bytes = max(room_bytes, sum(unheld))
-    disk = SpareDisk(store, room_bytes=room_bytes, numels=numels, num_buffers=num_buffers, warn=warn)
+    disk = SpareDisk(store, room_bytes=room_bytes, numels=numels, num_buffers=num_buffers, bus=context.bus)
     reader = StateReader({index: numels[index] for index in held.states}, num_buffers, context.states)
-    saved = held.saved or checkpoint.load_newest(store, reader, num_fragments=run.fragments, warn=warn)
+    saved = held.saved or checkpoint.load_newest(store, reader, num_fragments=run.fragments, warn=context.bus.warn)
     states = {state.fragment: state for state in saved.states} if saved is not None else {}
     for index in sorted(numels.keys() - states):  # this peer may have held it before
         if index in held.states:
@@ -134,7 +129,7 @@ def restore_state(
     held.states.update(states)
     saved_tokens = min(state.tokens for state in held.states.values())
 
-    paused = PausedState(store, warn=warn) if run.averaging.method.has_inner_steps else None
+    paused = PausedState(store, bus=context.bus) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
     last_holders = _last_holders(store, layouts.keys(), resumed=states.keys())
 

@@ -15,7 +15,6 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.layout import fragment_layout
 from swarm.checkpoint.spare_disk import SpareDisk
 from swarm.config import RunConfig
-from swarm.events import Warning
 from swarm.home.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.peer.join.run_folder import needs_model_from_peers
@@ -47,7 +46,7 @@ class Collector:
             room_bytes=MAX_ROOM_BYTES,
             numels={index: layout.numel for index, layout in layouts.items()},
             num_buffers=outer_step.num_buffers(context.run),
-            warn=lambda text: context.emit(Warning(text)),
+            bus=context.bus,
         )
         # it has no history to compare with, so in an open run it follows the majority, as a newcomer does
         self.averager = Averager(dataclasses.replace(context, trusted=()), layouts, {}, {}, spare_store=self._disk)

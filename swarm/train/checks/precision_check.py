@@ -26,7 +26,7 @@ from swarm.data.base.batch import Batch
 from swarm.data.text.general_text import MAX_TOKENS, general_row, is_pretrained
 from swarm.data.text.tokenizer import trained_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
-from swarm.events import Check, Event, Warning
+from swarm.events import UNHEARD, Bus, Check, Warning
 from swarm.host import operations
 from swarm.host.hardware.device import (
     device_name,
@@ -83,7 +83,7 @@ class PrecisionCheck:
         mode: MemoryMode,
         device: torch.device,
         *,
-        emit: Callable[[Event], None] = lambda event: None,
+        bus: Bus = UNHEARD,
         clock: Callable[[], float] = time.monotonic,
         has_room_for_float16: bool = True,
     ) -> None:
@@ -91,7 +91,7 @@ class PrecisionCheck:
         self._run = run
         self._mode = mode
         self._device = device
-        self._emit = emit
+        self._bus = bus
         self._clock = clock
         self._has_room_for_float16 = has_room_for_float16
         self._hidden_dtype = torch.bfloat16 if mode.uses_bf16 else torch.float32
@@ -176,7 +176,7 @@ class PrecisionCheck:
                 do="start the peer with --weights fp32, or use --device cpu",
             )
             raise self.error
-        self._emit(Check("precision", str(verdict), seconds))
+        self._bus.emit(Check("precision", str(verdict), seconds))
 
     def _check_first_row(self, stage: Stage, layers: range, microbatch: Microbatch) -> None:
         inputs = microbatch.inputs[:1].detach()
@@ -221,7 +221,7 @@ class PrecisionCheck:
         """Compute in fp32 until a later check of these layers runs."""
         if not self._unchecked:
             why = "too little memory is free" if is_out_of_memory(error) else one_line(error)
-            self._emit(
+            self._bus.emit(
                 Warning(f"computing all layers in fp32, which is slower, since 16 bits cannot be checked: {why}")
             )
         self._unchecked.update(layers)

@@ -17,6 +17,7 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
+from swarm.events import Bus
 from tests.unit.averaging.reduce.support import reduce_part
 
 
@@ -66,7 +67,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         keeper = next(p for p in peers if p.name == reducer)
         old = keeper.feedback.get((start, end), torch.zeros((end - start) * BLOCK_VALUES))
         counts = {name: c.tokens for name, c in offered.items()}
-        verdict = Trust(run, fragment=0, emit=print).judge(received, counts, {})
+        verdict = Trust(run, fragment=0, bus=Bus(print)).judge(received, counts, {})
         data, new, _ = reduce_part(received, counts, old, num_fine=fine, bits=bits, weighting=verdict)
         keeper.feedback = {(start, end): new}
         bodies.append(data)

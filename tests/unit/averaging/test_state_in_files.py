@@ -20,6 +20,7 @@ from swarm.checkpoint import autosave, checkpoint
 from swarm.checkpoint.autosave import Autosave
 from swarm.checkpoint.state_io import StateReader
 from swarm.errors import HomeError, StateError
+from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.home.transaction import numbered_folders
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
@@ -58,7 +59,7 @@ async def reach(peer, version):
 
 
 def save(peer, folder):
-    Autosave(peer.events.append, store=StateStore(FILE_RETENTION)).write(
+    Autosave(Bus(peer.events.append), store=StateStore(FILE_RETENTION)).write(
         RunStore(folder), peer.averager, dict, num_fragments=1
     )
 
@@ -142,7 +143,7 @@ def test_a_checkpoint_replaces_the_results_and_is_written_once(tmp_path, no_auto
     async def scenario(swarm):
         peer = swarm.add(keep=FILE_RETENTION)
         await reach(peer, 3)
-        saving = Autosave(print, store=StateStore(FILE_RETENTION))
+        saving = Autosave(Bus(print), store=StateStore(FILE_RETENTION))
         state = state_of(peer)
         weights = state.weights[:]
         results = peer.disk.spool.sizes("result-")

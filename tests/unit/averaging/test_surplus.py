@@ -97,7 +97,7 @@ def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
     async def scenario(swarm):
         first = min(surplus_peers(swarm), key=lambda peer: peer.id)
         events = []
-        first.averager.context.emit = events.append
+        first.averager.context.bus.listen(events.append)
         await swarm.advance(2)
         await wait_until(lambda: first.averager.swarm_tokens() > first.averager.states()[0].tokens)
         swarm.network.cut({peer.id for peer in swarm.honest() if peer.duty == "training"})

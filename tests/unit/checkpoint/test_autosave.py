@@ -20,7 +20,7 @@ from swarm.checkpoint.autosave import AUTOSAVE_S, Autosave
 from swarm.checkpoint.checkpoint import Checkpoint
 from swarm.checkpoint.state_io import StateReader
 from swarm.errors import DiskFull, HomeError
-from swarm.events import Event
+from swarm.events import Bus, Event
 from swarm.home.run_store import RunStore
 from swarm.home.transaction import numbered_folders
 from swarm.host.hardware.write_budget import WriteBudget
@@ -53,7 +53,7 @@ class Peer:
         self.now, self.events = 0.0, list[Event]()
         folder.mkdir(exist_ok=True)
         self.books, self.store = Books(numel), RunStore(folder)
-        self.saving = Autosave(self.events.append, clock=lambda: self.now)
+        self.saving = Autosave(Bus(self.events.append), clock=lambda: self.now)
 
     def write(self) -> None:
         books: Any = self.books
@@ -125,7 +125,7 @@ def test_a_small_model_once_a_minute_and_a_large_one_often_at_first(
 
 
 def test_a_round_of_one_fragment_is_new_although_another_has_fewer_tokens(tmp_path: Path) -> None:
-    peer, saving = Peer(tmp_path), Autosave(pytest.fail)
+    peer, saving = Peer(tmp_path), Autosave(Bus(pytest.fail))
     behind = replace(peer.books.state, fragment=1, tokens=1)
     books: Any = SimpleNamespace(
         states=lambda: [peer.books.state, behind], commits=peer.books.commits, common_versions=CommonVersions()
@@ -219,7 +219,7 @@ def test_a_stage_saves_after_a_twentieth_of_the_run(fragments: int, tokens: int,
         common_versions=CommonVersions(),
         context=SimpleNamespace(run=SimpleNamespace(fragments=fragments)),
     )
-    assert Autosave(print, clock=lambda: 0.0).is_due(averager) == is_due
+    assert Autosave(Bus(print), clock=lambda: 0.0).is_due(averager) == is_due
 
 
 def test_holders_that_start_at_different_times_save_the_same_versions(tmp_path):

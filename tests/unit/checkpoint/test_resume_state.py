@@ -19,6 +19,7 @@ from swarm.errors import DiskFull
 from swarm.home.run_store import RunStore
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from tests.buses import warning_bus
 from tests.seeds import slow
 
 LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("b", (64,), True), TensorSpec("w", (64, 64), False))))
@@ -34,7 +35,7 @@ class Process:
             list(self.parameters.values()), TrainConfig(optimizer=optimizer), bits=bits, hidden=[False, True]
         )
         self.warnings: list[str] = []
-        self.paused = PausedState(RunStore(folder), warn=self.warnings.append)
+        self.paused = PausedState(RunStore(folder), bus=warning_bus(self.warnings.append))
         self.position = self.paused.resume_ledgers({0: self.ledger})
         self.paused.mark_used()
         self.paused.resume_optimizers({0: self.optimizer})
@@ -77,7 +78,7 @@ def test_training_with_a_stop_gives_the_same_weights_as_without(tmp_path: Path, 
 
 def test_a_crash_after_the_restart_does_not_bring_the_drift_back(tmp_path: Path) -> None:
     Process(tmp_path).train(range(5)).stop()
-    paused = PausedState(RunStore(tmp_path), warn=pytest.fail)
+    paused = PausedState(RunStore(tmp_path), bus=warning_bus(pytest.fail))
     assert paused.resume_ledgers({0: Process(tmp_path / "elsewhere").ledger}) == POSITION
     paused.mark_used()
     again = Process(tmp_path)

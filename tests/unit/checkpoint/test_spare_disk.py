@@ -17,6 +17,7 @@ from swarm.store import garbage
 from swarm.store.garbage import copies_budget_bytes, spare_budget_bytes
 from swarm.store.models import Wanted, newest_model
 from swarm.store.state_file import file_bytes
+from tests.buses import warning_bus
 from tests.unit.checkpoint.test_state_io import tip_of
 from tests.unit.store.support import file_of, object_names
 
@@ -31,7 +32,7 @@ def state(fragment: int, version: int = 1) -> GlobalState:
 
 def make(folder: Path, room: int = 10**6, warnings: list[str] | None = None) -> SpareDisk:
     said = [] if warnings is None else warnings
-    return SpareDisk(RunStore(folder), room_bytes=room, numels=NUMELS, num_buffers=1, warn=said.append)
+    return SpareDisk(RunStore(folder), room_bytes=room, numels=NUMELS, num_buffers=1, bus=warning_bus(said.append))
 
 
 def files(folder: Path) -> list[str]:

@@ -25,7 +25,7 @@ from swarm.config import (
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.errors import BadMessage
-from swarm.events import Validation
+from swarm.events import Bus, Validation
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import save_run
@@ -161,7 +161,7 @@ def test_training_does_not_wait_for_added_text_and_resumes_its_pass(tmp_path):
 def test_of_a_file_that_has_grown_only_the_new_rows_are_added_and_the_warning_ends(tmp_path, capsys):
     owner, warnings = Owner(tmp_path), []
     write_jsonl(owner.file, [*numbered(ROWS), *numbered(5, "@")])
-    watch = TextWatch(owner.run, RunStore(owner.folder), LocalFiles(), warnings.append, is_shared=True)
+    watch = TextWatch(owner.run, RunStore(owner.folder), LocalFiles(), Bus(warnings.append), is_shared=True)
     watch.begin(is_complete=False)
     assert owner.add(owner.file) == 0 and f"{ROWS} samples that the run has" in capsys.readouterr().out
     assert sorted(sample.text for sample in owner.added_samples()) == [row["text"] for row in numbered(5, "@")]

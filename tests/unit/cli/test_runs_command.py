@@ -12,7 +12,7 @@ from swarm.checkpoint.amendment_file import next_amendment, save_amendment
 from swarm.checkpoint.scores.validation_record import ValidationRecord, write_validations
 from swarm.cli import runs, status
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.events import Activity, Complete, Progress, Validation
+from swarm.events import Activity, Bus, Complete, Progress, Validation
 from swarm.home.control_socket import ControlSocket
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
@@ -38,7 +38,7 @@ def store(home, run, tokens, *events):
     (folder / "checkpoints/000001/weights").write_bytes(bytes(2_000_000))
     first, newest = Validation(0, 5.0, 1, 20), Validation(tokens, 0.5, 18, 20)
     write_validations(RunStore(folder), ValidationRecord("", first, newest, newest, (first, newest)))
-    with contextlib.closing(Journal(RunStore(folder), warn=print)) as journal:
+    with contextlib.closing(Journal(RunStore(folder), bus=Bus(print))) as journal:
         for event in (Progress(1, tokens, 1.0, 9.0, 2, trained_tokens=tokens + 100, total_tokens=1000), *events):
             journal(event)
 

@@ -30,6 +30,7 @@ from swarm.store import garbage
 from swarm.store.model_bundle import adopt
 from swarm.store.models import stored_progress
 from swarm.ui import journal
+from tests.buses import warning_bus
 from tests.systems import is_private
 from tests.unit.store.support import object_names, write_weights
 from tests.unit.store.test_model_bundle import RUN, content_of, hand_over, make_store
@@ -146,7 +147,7 @@ def test_cached_text_is_written_while_an_older_file_is_being_read(tmp_path, monk
 def test_the_journal_is_closed_before_it_is_replaced(tmp_path, monkeypatch):
     monkeypatch.setattr(journal, "MAX_JOURNAL_BYTES", 2000)
     monkeypatch.setattr(files, "IN_USE_S", 0.0)
-    with contextlib.closing(journal.Journal(RunStore(tmp_path), warn=pytest.fail)) as log:
+    with contextlib.closing(journal.Journal(RunStore(tmp_path), bus=warning_bus(pytest.fail))) as log:
         forbid(monkeypatch, os, "replace", lambda *_: log._descriptor is not None)
         for number in range(100):
             log(Warning(str(number)))

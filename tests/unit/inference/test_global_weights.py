@@ -10,7 +10,7 @@ import torch
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import ConfigError, HomeError, JoinError, StateError
-from swarm.events import Contributors, Warning
+from swarm.events import Bus, Contributors, Warning
 from swarm.export import run_export
 from swarm.export.model_card import FILE
 from swarm.home.control_socket import ControlSocket
@@ -192,7 +192,7 @@ def test_missing_checkpoint_is_explained(found: GlobalWeights, tmp_path: Path) -
 def test_contributor_names_are_read_from_the_journal(found: GlobalWeights, tmp_path: Path) -> None:
     run_folder = make_home(tmp_path, found)
     assert from_folder(tmp_path, say=print).names == [], "there is no journal"
-    journal = Journal(RunStore(run_folder), warn=print)
+    journal = Journal(RunStore(run_folder), bus=Bus(print))
     for event in (Contributors(["Grace"]), Warning('"contributors" of old'), Contributors(["Ada", "Grace"])):
         journal(event)
     journal.close()

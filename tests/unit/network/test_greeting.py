@@ -3,6 +3,7 @@
 import pytest
 
 from swarm.errors import PeerRefused
+from swarm.events import Bus
 from swarm.network.access.membership import NOT_ADMITTED
 from swarm.network.transport.greeting import (
     MAX_UNKNOWN_HOSTS,
@@ -73,7 +74,7 @@ def test_protocol_is_read_from_a_refusal(refusal, number):
 
 def test_friend_is_named_once_until_it_has_updated():
     warnings = []
-    mismatches = Mismatches(warnings.append)
+    mismatches = Mismatches(Bus(warnings.append))
     mismatches.names = {ADA: "Ada\x1b[2J"}
     for _ in range(3):
         mismatches.note(ADA, 1, "/ip4/192.168.1.3/tcp/1")
@@ -90,7 +91,7 @@ def test_user_with_the_older_release_is_told_to_update():
 
 def test_unknown_peers_cannot_fill_the_screen():
     warnings = []
-    mismatches = Mismatches(warnings.append)
+    mismatches = Mismatches(Bus(warnings.append))
     for number in range(200):
         mismatches.note(Keypair(bytes([number]) * 32).peer_id, 1, f"/ip4/10.0.0.{number // 10}/tcp/1")
     assert len(warnings) == MAX_UNKNOWN_HOSTS and not any(warning.topic for warning in warnings)

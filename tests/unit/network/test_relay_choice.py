@@ -9,6 +9,7 @@ import pytest
 from swarm.cli import invite
 from swarm.config import PeerConfig
 from swarm.config.relay import is_relay_choice
+from swarm.events import Bus
 from swarm.home.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.nat.own_relay import OwnRelay
@@ -74,7 +75,7 @@ def test_a_missing_library_is_reported_before_the_choice_is_stored(tmp_path, cap
 
 def test_the_relay_of_an_invitation_applies_to_its_run_only_and_never_against_a_refusal(tmp_path):
     def own(run_id=RUN.run_id, **options):
-        return OwnRelay(PeerConfig(**options), home, run_id, print)
+        return OwnRelay(PeerConfig(**options), home, run_id, Bus(print))
 
     with Home.open(tmp_path) as home:
         own(initial_peers=[through_relay(PEER, URL)]).save(home.run_folder(RUN.run_id))

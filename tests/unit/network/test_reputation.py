@@ -2,6 +2,7 @@
 
 import pytest
 
+from swarm.events import Bus
 from swarm.network.access import reputation
 from swarm.network.access.reputation import Reputation
 
@@ -11,7 +12,7 @@ A, B, C = "QmAlice", "QmBob", "QmCarol"
 class World:
     def __init__(self):
         self.now, self.events = 0.0, []
-        self.reputation = Reputation(self.events.append, clock=lambda: self.now)
+        self.reputation = Reputation(Bus(self.events.append), clock=lambda: self.now)
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ import torch
 
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, PeerGone
+from swarm.events import Bus
 from swarm.network.access.reputation import Reputation
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
@@ -150,7 +151,7 @@ class Peer(LossListener):
         self.compute = StageCompute(stage, fragments, self.parameters)  # type: ignore[arg-type]
         self.work = Processor(self, service_s)
         self.router = CountingRouter(clock=asyncio.get_running_loop().time, rng=random.Random(name))
-        self.reputation = Reputation(lambda event: None, clock=asyncio.get_running_loop().time)
+        self.reputation = Reputation(Bus(), clock=asyncio.get_running_loop().time)
         self.numbers = itertools.count()
         self.chain = MicrobatchHandler(
             self.id,

@@ -12,7 +12,7 @@ import torch
 from simulators.simulated_swarm import play
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerGone
-from swarm.events import Event
+from swarm.events import Bus, Event
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.background_tasks import TaskSet
 from swarm.pipeline import microbatch_codec
@@ -110,7 +110,7 @@ def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
 
     async def scenario() -> None:
         clock = asyncio.get_running_loop().time
-        reputation, router = Reputation(events.append, clock=clock), Router(clock=clock, rng=random.Random(0))
+        reputation, router = Reputation(Bus(events.append), clock=clock), Router(clock=clock, rng=random.Random(0))
         checks = AnswerChecks(
             holders.origin,
             holders,

@@ -26,6 +26,7 @@ from swarm.shared_data.text_exchange import TEXT, TextFetcher, TextObjectSource
 from swarm.store import chunks, garbage, inputs, pull, server
 from swarm.store.server import Server
 from swarm.train.held_model import build_held_model
+from tests.buses import warning_bus
 from tests.features import tensors_of
 from tests.unit.data.shared.support import share_numbered
 from tests.unit.inference.support import adapted, make_run
@@ -228,7 +229,7 @@ def test_only_the_listed_text_is_given_and_only_while_it_is_not_withheld(tmp_pat
     swarm = Swarm(TEXT, ada=TextObjectSource(store, cleaner, is_withheld))
 
     async def fetch_text():
-        fetcher = TextFetcher(swarm, cleaner, warn=pytest.fail)
+        fetcher = TextFetcher(swarm, cleaner, bus=warning_bus(pytest.fail))
         fetcher.limit_bytes = 10**9
         copy = await fetcher.fetch_manifest(tmp_path / "copy", run.text_digest)
         fetching = asyncio.ensure_future(fetcher.run_forever(copy, max_bytes=lambda: 10**9))

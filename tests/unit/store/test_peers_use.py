@@ -11,6 +11,7 @@ from swarm.averaging.context import RoundContext
 from swarm.averaging.state.global_state import Manifest
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.checkpoint.checkpoint import Checkpoint, write_checkpoint
+from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.host.spool import DiskSpool
 from swarm.network.wire.keys import Keypair
@@ -31,7 +32,7 @@ def lone(tmp_path):
     """A run of two fragments, its model, and the context of a peer that meets no other."""
     run, held = make_run(tmp_path / "run")
     network = Mock(alive=dict, silent=dict)
-    return run, held, RoundContext(run, Keypair(bytes(32)), network, network, Boundary(), print)
+    return run, held, RoundContext(run, Keypair(bytes(32)), network, network, Boundary(), Bus(print))
 
 
 def test_a_stage_resumes_from_an_older_checkpoint_and_keeps_its_other_fragment_as_a_copy(lone, tmp_path):

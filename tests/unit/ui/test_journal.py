@@ -11,6 +11,7 @@ from swarm.events import Bus, Warning
 from swarm.home.run_store import RunStore
 from swarm.ui import journal as journal_module
 from swarm.ui.journal import Journal, json_line
+from tests.buses import warning_bus
 from tests.systems import is_private, posix_only
 
 
@@ -25,7 +26,7 @@ def warnings():
 
 def test_every_event_is_a_json_line_with_its_time(tmp_path, run, warnings):
     times = iter([100.0, 101.12345])
-    journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda: next(times))
+    journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append), clock=lambda: next(times))
     journal(run.progress())
     journal(run.left())
     assert lines_of(tmp_path / "events.jsonl") == [
@@ -38,7 +39,7 @@ def test_every_event_is_a_json_line_with_its_time(tmp_path, run, warnings):
 
 
 def test_events_are_flushed_at_once(tmp_path, run, warnings):
-    journal = Journal(RunStore(tmp_path), warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append))
     journal(run.committed())
     assert len(lines_of(tmp_path / "events.jsonl")) == 1
     assert is_private(tmp_path / "events.jsonl")
@@ -47,7 +48,9 @@ def test_events_are_flushed_at_once(tmp_path, run, warnings):
 
 def test_the_next_start_goes_on_below_the_events_of_the_last(tmp_path, run, warnings):
     for number, event in enumerate((run.progress(), run.left())):
-        journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda number=number: 100.0 + number)
+        journal = Journal(
+            RunStore(tmp_path), bus=warning_bus(warnings.append), clock=lambda number=number: 100.0 + number
+        )
         journal(event)
         journal.close()
     assert [(line["time"], line["event"]) for line in lines_of(tmp_path / "events.jsonl")] == [
@@ -59,7 +62,7 @@ def test_the_next_start_goes_on_below_the_events_of_the_last(tmp_path, run, warn
 
 def test_a_restart_goes_on_below_even_after_half_a_line(tmp_path, run, warnings):
     (tmp_path / "events.jsonl").write_text('{"event": "left"}\n{"event": "prog')
-    journal = Journal(RunStore(tmp_path), warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append))
     journal(run.left())
     journal.close()
     text = (tmp_path / "events.jsonl").read_text().splitlines()
@@ -68,7 +71,7 @@ def test_a_restart_goes_on_below_even_after_half_a_line(tmp_path, run, warnings)
 
 
 def test_events_after_the_close_are_let_go(tmp_path, run, warnings):
-    journal = Journal(RunStore(tmp_path), warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append))
     journal.close()
     journal(run.left())
     assert lines_of(tmp_path / "events.jsonl") == []
@@ -78,7 +81,7 @@ def test_events_after_the_close_are_let_go(tmp_path, run, warnings):
 @pytest.mark.skipif(sys.platform != "linux", reason="this system has no /dev/full")
 def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
-    journal = Journal(RunStore(tmp_path), warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append))
     for _ in range(3):
         journal(run.progress())
     assert len(warnings) == 1
@@ -90,7 +93,7 @@ def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
 def test_write_warning_can_be_emitted_as_an_event(tmp_path, run):
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
     bus, seen = Bus(), []
-    bus.listen(Journal(RunStore(tmp_path), warn=lambda text: bus.emit(Warning(text))))
+    bus.listen(Journal(RunStore(tmp_path), bus=warning_bus(lambda text: bus.emit(Warning(text)))))
     bus.listen(seen.append)
     bus.emit(run.progress())
     bus.emit(run.left())
@@ -104,7 +107,7 @@ def test_a_disk_that_fills_up_keeps_every_whole_line(tmp_path, run, warnings):
     if mounted.returncode != 0:
         pytest.skip("may not mount a small disk here")
     try:
-        journal = Journal(RunStore(tmp_path), warn=warnings.append)
+        journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append))
         for _ in range(1000):
             journal(run.progress())
         assert len(warnings) == 1
@@ -116,7 +119,7 @@ def test_a_disk_that_fills_up_keeps_every_whole_line(tmp_path, run, warnings):
 
 
 def test_a_folder_that_is_gone_is_a_warning_too(tmp_path, run, warnings):
-    journal = Journal(RunStore(tmp_path / "gone"), warn=warnings.append)
+    journal = Journal(RunStore(tmp_path / "gone"), bus=warning_bus(warnings.append))
     journal(run.progress())
     journal.close()
     assert len(warnings) == 1
@@ -136,7 +139,7 @@ def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, 
     limit = 200 * len(json_line(run.progress(), time=1000.0))  # in lines, whatever fields they have
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", limit)
     path, seconds = tmp_path / "events.jsonl", itertools.count()
-    journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda: float(next(seconds)))
+    journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append), clock=lambda: float(next(seconds)))
     for number in range(4000):
         journal(Warning(f"number {number}") if number % 500 == 0 else run.progress())
         assert path.stat().st_size <= limit
@@ -153,7 +156,7 @@ def test_an_oversized_journal_of_an_earlier_version_is_thinned_out(tmp_path, run
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 20_000)
     path = tmp_path / "events.jsonl"
     path.write_text("".join(json_line(run.progress(), time=float(second)) for second in range(1000)) + '{"time": 1')
-    journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda: 1000.0)
+    journal = Journal(RunStore(tmp_path), bus=warning_bus(warnings.append), clock=lambda: 1000.0)
     journal(run.left())
     journal.close()
     lines = path.read_text().splitlines()

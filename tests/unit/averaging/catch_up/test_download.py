@@ -30,6 +30,7 @@ from swarm.averaging.state.state_store import StateStore
 from swarm.checkpoint.checkpoint import Checkpoint, write_checkpoint
 from swarm.checkpoint.state_io import SavedFiles
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
+from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.spool import DiskSpool
@@ -354,7 +355,7 @@ def test_a_new_process_keeps_the_chunks_that_belong_to_its_state(tmp_path, make_
     async def transfer_of(state, wire):
         shape = StateShape.of(state)
         context = RoundContext(
-            make_run(), keys[0], wire, wire, Boundary(), print, saved=SavedStates(Objects(DiskSpool(tmp_path)))
+            make_run(), keys[0], wire, wire, Boundary(), Bus(print), saved=SavedStates(Objects(DiskSpool(tmp_path)))
         )
         transfer = Transfer(context, Lag(shape, None, 0.0), ["a"], uses_disk=True)
         await transfer.begin(await ask_offer(wire, "a", shape, digest=state.digest), is_exact=True)

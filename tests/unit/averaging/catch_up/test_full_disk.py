@@ -9,6 +9,7 @@ from swarm.averaging.catch_up.transfer import Transfer
 from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT
 from swarm.averaging.context import RoundContext
 from swarm.averaging.state.saved_states import SavedStates
+from swarm.events import Bus
 from swarm.store.objects import Objects
 from swarm.train.boundary import Boundary
 from tests.unit.averaging.catch_up.test_download import Wire, donor_of, same_bits, state_of
@@ -23,7 +24,7 @@ def test_the_download_continues_in_memory_with_a_warning(make_run, keys):
 
     async def download():
         context = RoundContext(
-            make_run(), keys[0], wire, wire, Boundary(), events.append, saved=SavedStates(Objects(spool))
+            make_run(), keys[0], wire, wire, Boundary(), Bus(events.append), saved=SavedStates(Objects(spool))
         )
         transfer = Transfer(context, Lag(shape, None, 0.0), ["a"], uses_disk=True)
         await transfer.begin(await ask_offer(wire, "a", shape))

@@ -37,7 +37,7 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
-from swarm.events import Event, Round
+from swarm.events import Bus, Event, Round
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.train.boundary import Boundary
@@ -57,7 +57,7 @@ class Peer:
         self.events: list[Event] = []
         self.parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(start)}
         self.ledger = Ledger(initial_state(0, start, 1), Drift(layout, self.parameters))
-        self.context = RoundContext(run, key, self, self, Boundary(), self.events.append)  # type: ignore[arg-type]
+        self.context = RoundContext(run, key, self, self, Boundary(), Bus(self.events.append))  # type: ignore[arg-type]
         self.applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=self.ledger)
         self.donor = Donor(lambda: [self.ledger.state], lambda: 0.0)
         self.learned = torch.zeros(layout.numel, dtype=torch.float64)

@@ -3,13 +3,14 @@
 from swarm.averaging.commits.own_share import SHARE_WINDOW_ROUNDS, OwnShare
 from swarm.averaging.state.contribution import KeptShare
 from swarm.config import DataConfig, ModelConfig, RunConfig
+from swarm.events import Bus
 
 RUN = RunConfig(name="a", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True))
 
 
 def test_a_part_that_is_always_left_out_is_discarded_with_one_warning_until_it_is_used_again():
     events = []
-    own = OwnShare(RUN, fragment=1, emit=events.append)
+    own = OwnShare(RUN, fragment=1, bus=Bus(events.append))
 
     def commit(first, edge=10):
         kept = KeptShare(0, edge, first), KeptShare(edge, 30, 0.7)
@@ -28,6 +29,6 @@ def test_a_part_that_is_always_left_out_is_discarded_with_one_warning_until_it_i
 def test_a_much_faster_peer_is_not_warned_that_most_of_its_update_waits():
     for speed, warnings in [(30.0, 0), (1.0, 1)]:
         events = []
-        own = OwnShare(RUN, fragment=0, emit=events.append)
+        own = OwnShare(RUN, fragment=0, bus=Bus(events.append))
         shares = {own.record((KeptShare(0, 1, 0.2),), speed=speed) for _ in range(SHARE_WINDOW_ROUNDS)}
         assert (shares, len(events)) == ({0.2}, warnings)

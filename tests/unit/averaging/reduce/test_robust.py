@@ -17,6 +17,7 @@ from swarm.averaging.reduce.robust import (
 )
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import policy
+from swarm.events import Bus
 from tests.unit.averaging.reduce.support import combine
 
 N = 4096
@@ -255,8 +256,8 @@ def test_a_sync_run_gets_the_exact_mean_without_accidents() -> None:
 def test_run_config_selects_the_reduction(make_run) -> None:
     values, tokens = swarm(4) | {"peer-0": vector(0, 20.0)}, dict.fromkeys(swarm(4), 100)
     shares = policy.contribution_shares(tokens)
-    believed = Trust(make_run(robust=False), fragment=0, emit=print).judge(values, tokens, {})
+    believed = Trust(make_run(robust=False), fragment=0, bus=Bus(print)).judge(values, tokens, {})
     assert believed.factors == shares and believed.center is None
-    assert Trust(make_run(), fragment=0, emit=print).judge(values, tokens, {}).too_large == {"peer-0"}
-    exact = Trust(make_run(mode="sync", bits=32), fragment=0, emit=print).judge(swarm(4), tokens, {})
+    assert Trust(make_run(), fragment=0, bus=Bus(print)).judge(values, tokens, {}).too_large == {"peer-0"}
+    exact = Trust(make_run(mode="sync", bits=32), fragment=0, bus=Bus(print)).judge(swarm(4), tokens, {})
     assert exact.factors == pytest.approx(shares) and exact.center is None

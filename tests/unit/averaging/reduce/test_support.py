@@ -15,6 +15,7 @@ from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import agreement
 from swarm.averaging.state.contributor_history import HistoryEntry
 from swarm.config import AccessConfig, AveragingConfig
+from swarm.events import Bus
 from swarm.network.access.peer_names import PeerNames
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
@@ -64,7 +65,7 @@ def test_one_peer_of_three_that_understates_its_tokens_cuts_no_honest_claim():
 @pytest.mark.parametrize("is_adaptive", [True, False])
 def test_a_wrong_count_does_not_dilute_the_others(make_run, factor, is_adaptive):
     run = replace(make_run(adaptive=is_adaptive, tokens_per_round=800), access=AccessConfig(ADA, "invite"))
-    trust = Trust(run, fragment=0, emit=print)
+    trust = Trust(run, fragment=0, bus=Bus(print))
     right = dict.fromkeys(IDS, 800)
     found = trust.judge(drifts([8] * 8), right | {ADA: factor * 800}, {})
     assert found.supported == pytest.approx(right, rel=0.05)
@@ -129,7 +130,7 @@ def warnings_of(me):
     events = []
     status = Status(run_id="demo-0123456789ab", name="ada", role="trainer")
     names = PeerNames(lambda: {ADA: status}, owner=me if me == OWNER else None)
-    return WorkReport(me, names, events.append), events
+    return WorkReport(me, names, Bus(events.append)), events
 
 
 def test_the_owner_gets_the_name_and_the_command_the_peer_a_warning_and_others_nothing():

@@ -9,7 +9,7 @@ import torch
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state.policy import MAX_MEMBERS
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
-from swarm.events import Event, Warning
+from swarm.events import Bus, Event, Warning
 from swarm.network.wire.keys import Keypair
 
 N = 2048
@@ -28,7 +28,7 @@ RUN = RunConfig(name="test", model=ModelConfig(config={"model_type": "gptj"}), d
 
 def trust(heard: list[Event] | None = None, **averaging: object) -> Trust:
     events = [] if heard is None else heard
-    return Trust(replace(RUN, averaging=AveragingConfig(**averaging)), fragment=2, emit=events.append)
+    return Trust(replace(RUN, averaging=AveragingConfig(**averaging)), fragment=2, bus=Bus(events.append))
 
 
 def judged(reducer: Trust, values: dict[str, torch.Tensor], *, version: int = 2) -> dict[str, float]:
@@ -135,7 +135,7 @@ def test_warnings_about_contributors_are_bounded() -> None:
 def test_a_member_who_still_learns_counts_beside_others_who_have_converged(plausible_below, kept):
     values = {name: one * (1 if name == "c" else 1e-4) for name, one in contributions("a", "b", "c").items()}
     access = AccessConfig(Keypair(bytes(32)).peer_id, "invite")
-    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
+    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, bus=Bus(print))
     assert reducer.judge(values, dict.fromkeys(values, 100), {}, plausible_below=plausible_below).kept["c"] == kept
 
 
@@ -144,7 +144,7 @@ def test_a_useless_contribution_changes_no_verdict_on_a_member_who_still_learns(
     scales = {"a": 1e-4, "b": 1e-4, "c": 1, "d": scale}
     values = {name: one * scales[name] for name, one in contributions(*scales).items()}
     access = AccessConfig(Keypair(bytes(32)).peer_id, "invite")
-    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
+    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, bus=Bus(print))
     kept = reducer.judge(values, dict.fromkeys(values, 100), {}, empty_below=1e-8, plausible_below=10.0).kept
     assert kept["a"] == kept["b"] == kept["c"] == 1 and not (scale and kept["d"])
 
@@ -156,7 +156,7 @@ def test_a_useless_contribution_changes_no_verdict_on_a_member_who_still_learns(
 def test_empty_contributions_change_no_verdict_on_another_peer(join, plausible_below, scales, empty):
     values = {name: scale * one for scale, (name, one) in zip(scales, contributions(*"abc").items(), strict=False)}
     access = AccessConfig(Keypair(bytes(32)).peer_id, join)
-    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, emit=print)
+    reducer = Trust(replace(RUN, averaging=AveragingConfig(adaptive=True), access=access), fragment=0, bus=Bus(print))
 
     def kept(found):
         verdict = reducer.judge(found, dict.fromkeys(found, 100), {}, plausible_below=plausible_below)

@@ -34,6 +34,7 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
+from swarm.events import Bus
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
@@ -52,7 +53,7 @@ class World:
         weights = torch.zeros(layout.numel)
         self.parameters = {name: torch.nn.Parameter(values.clone()) for name, values in layout.views(weights)}
         self.ledger = Ledger(initial_state(0, weights, 1), Drift(layout, self.parameters), keep)
-        self.context = RoundContext(run, keys[0], self, self, Boundary(), lambda event: None, keep)
+        self.context = RoundContext(run, keys[0], self, self, Boundary(), Bus(), keep)
         self.applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=self.ledger)
         self.results: list[tuple[int, ContributorTokens, PartResult]] = []
         self.member = Member(self.context, self.applier, HeldFragments(self.context))

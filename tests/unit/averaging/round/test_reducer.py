@@ -35,7 +35,7 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
-from swarm.events import Event
+from swarm.events import Bus, Event
 from swarm.network.wire.keys import Keypair, verify
 from swarm.train.boundary import Boundary
 
@@ -57,7 +57,7 @@ class World:
         parameters = {name: torch.nn.Parameter(values.clone()) for name, values in layout.views(weights)}
         ledger = Ledger(initial_state(0, weights, 1), Drift(layout, parameters))
         nothing: Any = object()
-        self.context = RoundContext(run, keys[0], nothing, nothing, Boundary(), lambda event: None)
+        self.context = RoundContext(run, keys[0], nothing, nothing, Boundary(), Bus())
         self.context.notify = self._send
         applier = CommitApplier(self.context, fragment=0, layout=layout, ledger=ledger)
         self.ledger = ledger
@@ -365,7 +365,7 @@ def test_contributors_are_in_order_and_have_something() -> None:
 def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         events: list[Event] = []
-        world.reducer.trust = Trust(world.run, fragment=0, emit=events.append)
+        world.reducer.trust = Trust(world.run, fragment=0, bus=Bus(events.append))
         world.proposal = RoundProposal(**{**world.proposal.model_dump(), "version": 2})
         await world.reducer.expect(world.proposal)
         await world.push(0)

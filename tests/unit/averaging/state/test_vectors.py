@@ -25,6 +25,7 @@ from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec, TensorSpec
+from tests.buses import warning_bus
 from tests.unit.averaging.methods import test_recorded_methods as recorded_methods
 
 SHAPES = {"norm": (300,), "tall": (130, 101), "wide": (99, 150)}
@@ -168,10 +169,10 @@ def test_paused_work_resumes_with_its_stored_error_feedback(has_feedback, tmp_pa
         monkeypatch.setattr(tensor_file, "write_tensors", write_with_feedback)
     ledger, parameters = ledger_of()
     LAYOUT.add(-draw(1), parameters, 0)
-    paused = PausedState(RunStore(tmp_path), warn=pytest.fail)
+    paused = PausedState(RunStore(tmp_path), bus=warning_bus(pytest.fail))
     paused.save(paused.take_snapshot({0: ledger}), {}, {})
     resumed, _ = ledger_of()
-    PausedState(RunStore(tmp_path), warn=pytest.fail).resume_ledgers({0: resumed})
+    PausedState(RunStore(tmp_path), bus=warning_bus(pytest.fail)).resume_ledgers({0: resumed})
     torch.testing.assert_close(resumed.unfinished().drift[:], draw(1) + has_feedback * draw(2), atol=0.03, rtol=0)
 
 

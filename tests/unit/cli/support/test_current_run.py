@@ -7,7 +7,7 @@ import pytest
 
 from swarm.cli import invite, remove, run
 from swarm.cli.support import current_run
-from swarm.events import Check
+from swarm.events import Bus, Check
 from swarm.home.control_socket import ControlSocket, NotRunning
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
@@ -68,7 +68,7 @@ def test_a_failed_start_does_not_lead_to_the_previous_run(home, monkeypatch, cap
 
 
 def test_an_invitation_says_what_and_how_large_on_one_screen(home, previous, capsys, monkeypatch):
-    with contextlib.closing(Journal(RunStore(home.run_folder(previous.run_id)), warn=print)) as journal:
+    with contextlib.closing(Journal(RunStore(home.run_folder(previous.run_id)), bus=Bus(print))) as journal:
         journal(Check("memory", "the whole model: it fits; needs 3.6 GB\nweights 1 GB", 0.0))
     home.remembered_name("Ada")
     (home.run_folder(previous.run_id) / "parameters.txt").write_text("124000000")

@@ -9,6 +9,7 @@ from swarm.config.access import AccessConfig
 from swarm.data.files.credentials import MORE_TOKENS
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.sources import chunk_writer
+from swarm.events import Bus
 from swarm.network.wire.keys import Keypair
 from swarm.shared_data import text_exchange
 from swarm.shared_data.shared_stream import SharedStream
@@ -37,7 +38,7 @@ def fetched(run, store, cleaner, folder):
 
     async def fetch():
         swarm = Swarm(TEXT, ada=TextObjectSource(store, cleaner, is_withheld))
-        fetcher = TextFetcher(swarm, ChunkCleaner(run, NEWCOMER), warn=lambda text: None)
+        fetcher = TextFetcher(swarm, ChunkCleaner(run, NEWCOMER), bus=Bus())
         fetcher.limit_bytes = 10**9
         copy = await fetcher.fetch_manifest(folder, run.text_digest)
         fetching = asyncio.ensure_future(fetcher.run_forever(copy, max_bytes=lambda: 10**9))

@@ -8,7 +8,7 @@ from swarm.config import PeerConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError
-from swarm.events import Check
+from swarm.events import Bus, Check
 from swarm.home.run_store import RunStore
 from swarm.peer.data.text_found import check_text_found, own_shards
 from swarm.peer.data.text_watch import PassCounter, TextWatch
@@ -56,7 +56,7 @@ def test_changed_files_are_told_while_training_at_a_restart_and_after_the_end(tm
     def start(*, is_complete=False):
         events.clear()
         run = run_over({"notes": {"files": [str(notes)]}})
-        watch = TextWatch(run, RunStore(tmp_path), LocalFiles(), events.append, is_shared=False)
+        watch = TextWatch(run, RunStore(tmp_path), LocalFiles(), Bus(events.append), is_shared=False)
         watch.begin(is_complete=is_complete)
         return watch
 
@@ -80,7 +80,7 @@ def test_changed_files_are_told_while_training_at_a_restart_and_after_the_end(tm
 
 def test_many_passes_are_told_whenever_they_have_doubled():
     events = []
-    counter = PassCounter(1_500, events.append)
+    counter = PassCounter(1_500, Bus(events.append))
     for _ in range(445):
         counter.count(100)
     assert [event.text.split(") ")[1].split(",")[0] for event in events] == ["5 times", "10 times", "20 times"]

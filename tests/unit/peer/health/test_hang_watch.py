@@ -3,6 +3,7 @@
 import pytest
 
 from swarm.averaging.gate import Gate
+from swarm.events import Bus
 from swarm.host import operations
 from swarm.peer.health.hang_watch import Computing, HangWatch
 from swarm.train.boundary import Boundary
@@ -12,7 +13,7 @@ class Peer:
     def __init__(self):
         self.gate = Gate()
         self.events = []
-        self.watch = HangWatch(self.gate, self.events.append)
+        self.watch = HangWatch(self.gate, Bus(self.events.append))
         self.now = self.cpu_s = 0.0
         self.count = 0
 
