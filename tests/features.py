@@ -37,7 +37,7 @@ def shared_text(participant):
 
 
 def deposit_work(participant):
-    return participant.entry.remote.deposit(participant)
+    return participant.entry.remote.deposit(participant.run, is_complete=participant.is_complete())
 
 
 def reason_to_rejoin(participant):

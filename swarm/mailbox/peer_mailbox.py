@@ -125,19 +125,20 @@ class PeerMailbox(Remote):
             tokens = [spare.tip.tokens for spare in peer.status().spares]
         return len(tokens) == peer.run.fragments and self.mailbox.is_ahead_of(rollback, sum(tokens) // len(tokens))
 
-    def deposit(self, peer: StateHolder) -> bool:
+    def deposit(self, run: RunConfig, *, is_complete: bool) -> bool:
         network = self._network
         if not network.daemon_alive():
             return False
-        is_deposited = not self._is_continued(peer) and network.run(self.mailbox.flush(peer.run))
-        while network.run(self.mailbox.deposit_base(peer.run)):
+        is_needed = is_complete or not self._is_continued(run)
+        is_deposited = is_needed and network.run(self.mailbox.flush(run))
+        while network.run(self.mailbox.deposit_base(run)):
             pass
         return is_deposited
 
-    def _is_continued(self, peer: StateHolder) -> bool:
+    def _is_continued(self, run: RunConfig) -> bool:
         """Return whether another peer trains on, and will deposit the whole model later."""
-        return not peer.is_complete() and any(
-            peer_id in self.mailbox.online_members and not status.leaving and len(status.held()) == peer.run.fragments
+        return any(
+            peer_id in self.mailbox.online_members and not status.leaving and len(status.held()) == run.fragments
             for peer_id, status in self._network.directory.alive().items()
         )
 

@@ -8,11 +8,11 @@ from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.nat import reachability
 from swarm.network.nat.hole_punching import HolePuncher
 from swarm.network.nat.rendezvous import RendezvousLinks
-from swarm.network.transport.known_peers import KnownPeers
+from swarm.network.transport.peer_lookup import PeerLookup
 from swarm.network.wire.maddr import forwarders_in
 
 
-class RunPeers(KnownPeers):
+class RunPeers(PeerLookup):
     """Links are accepted and dialed before the run is known, so this exists before what it asks."""
 
     def __init__(self, me: str, membership: Membership) -> None:

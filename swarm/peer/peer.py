@@ -50,7 +50,7 @@ DAMAGE_PAUSE = "to return to an intact checkpoint"
 """Only a start verifies and loads checkpoints, so a peer with damaged weights leaves and joins again."""
 
 
-class Outcome(NamedTuple):
+class PeerOutcome(NamedTuple):
     """How a peer's life has ended: the reason that its user is shown, and the exit code."""
 
     reason: str = TOLD_TO_STOP
@@ -103,7 +103,7 @@ class Peer:
         Raises:
             SwarmError: The peer could not join, or could not go on. It has saved what it could.
         """
-        outcome = Outcome()
+        outcome = PeerOutcome()
         with operations.reporting(self._bus.emit), contextlib.ExitStack() as cleanup:
             try:
                 outcome = self._live(cleanup, on_ready)
@@ -118,10 +118,10 @@ class Peer:
             self._views.last_activity = Activity("paused", pause) if pause else Activity("starting", "again")
         return outcome.code
 
-    def _live(self, cleanup: contextlib.ExitStack, on_ready: Callable[[], object]) -> Outcome:
+    def _live(self, cleanup: contextlib.ExitStack, on_ready: Callable[[], object]) -> PeerOutcome:
         participant = self._join(cleanup)
         if participant is None:
-            return Outcome(TOLD_TO_STOP)
+            return PeerOutcome(TOLD_TO_STOP)
         if participant.is_complete():
             if participant.config.stay:
                 participant.start_averaging()
@@ -285,35 +285,35 @@ class Peer:
 
     # -- Finish -------------------------------------------------------------------------------------------------------
 
-    def _finish(self, participant: Participant, departure: Departure) -> Outcome:
+    def _finish(self, participant: Participant, departure: Departure) -> PeerOutcome:
         """Agree on the result if the run is complete. Otherwise, leave the work where the others find it."""
         if departure.is_damaged:
-            return Outcome(TOLD_TO_STOP) if self._stop.asked else Outcome(f"paused {DAMAGE_PAUSE}", PAUSED)
+            return PeerOutcome(TOLD_TO_STOP) if self._stop.asked else PeerOutcome(f"paused {DAMAGE_PAUSE}", PAUSED)
         for callback in self._callbacks:
             callback.after_leave(participant, departure)
         if participant.is_complete():
             return self._end_run(participant)
-        participant.entry.remote.deposit(participant)
+        participant.entry.remote.deposit(participant.run, is_complete=False)
         if departure.overdue is not None:
             raise departure.overdue
         if departure.goal:  # It has reached its --until-tokens.
             self._views.offer_to_resume(dataclasses.replace(self._config, until_tokens=None), participant.run.run_id)
-            return Outcome(departure.goal)
+            return PeerOutcome(departure.goal)
         if self._stop.asked:
-            return Outcome(TOLD_TO_STOP)
-        return Outcome(f"paused {departure.pause}", PAUSED)
+            return PeerOutcome(TOLD_TO_STOP)
+        return PeerOutcome(f"paused {departure.pause}", PAUSED)
 
-    def _end_run(self, participant: Participant) -> Outcome:
+    def _end_run(self, participant: Participant) -> PeerOutcome:
         reason = participant.leave_reason() or TOLD_TO_STOP
         last_action = EndingDriver(RunEnding(participant, self._stop)).run()
         if last_action is Action.REJOIN:
-            return Outcome("the owner has changed the run", PAUSED)
+            return PeerOutcome("the owner has changed the run", PAUSED)
         if last_action is Action.UNLOAD:
-            return Outcome(f"{reason}; unloading the model", PAUSED)
+            return PeerOutcome(f"{reason}; unloading the model", PAUSED)
         if participant.handover is not None and (why := participant.handover.problem):
             do = "free some disk space, and repeat the command"
             raise HomeError("the run is complete, but its result was not stored", why=why, do=do)
-        return Outcome(reason)
+        return PeerOutcome(reason)
 
     # -- The user -----------------------------------------------------------------------------------------------------
 

@@ -354,7 +354,7 @@ class LoopPeer:
             participant.leave()
             participant.check_accepted()
             if not participant.is_complete():
-                participant.entry.remote.deposit(participant)
+                participant.entry.remote.deposit(participant.run, is_complete=False)
                 _save_last_checkpoint(participant, self._messages)
             if participant.is_complete() and EndingDriver(LoopEnding(participant, self._messages)).run() is Action.EXIT:
                 participant.take_result()

@@ -13,8 +13,8 @@ from swarm.errors import NetworkError
 from swarm.network.access.membership import MAX_NOTICE_BYTES
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
-from swarm.network.transport.known_peers import KnownPeers
 from swarm.network.transport.link import Link
+from swarm.network.transport.peer_lookup import PeerLookup
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.keys import Keypair
@@ -28,7 +28,7 @@ REMOVALS = CallRate(1.0, burst=50)
 class RemovalNotices:
     """Spreads the owner's removals. It runs on the network's event loop, once the run and its owner are known."""
 
-    def __init__(self, endpoint: Endpoint, peers: KnownPeers) -> None:
+    def __init__(self, endpoint: Endpoint, peers: PeerLookup) -> None:
         self._endpoint = endpoint
         self._members = endpoint.membership
         self._peers = peers

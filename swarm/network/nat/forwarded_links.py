@@ -24,8 +24,8 @@ from swarm.network.transport.direct_streams import open_stream
 from swarm.network.transport.endpoint import Dial, Endpoint
 from swarm.network.transport.greeting import other_protocol_in
 from swarm.network.transport.incoming_requests import Answer
-from swarm.network.transport.known_peers import KnownPeers
 from swarm.network.transport.link import Link
+from swarm.network.transport.peer_lookup import PeerLookup
 from swarm.network.transport.tls import TlsIdentity, TlsStream
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.maddr import through
@@ -48,7 +48,7 @@ class ForwardedLinks:
     """Dials and accepts links through forwarders. Use it only on the network's event loop."""
 
     def __init__(
-        self, endpoint: Endpoint, rendezvous: RendezvousLinks, identity: TlsIdentity, peers: KnownPeers
+        self, endpoint: Endpoint, rendezvous: RendezvousLinks, identity: TlsIdentity, peers: PeerLookup
     ) -> None:
         self._endpoint = endpoint
         self._rendezvous = rendezvous

@@ -11,8 +11,8 @@ from swarm.network.nat.forwarded_links import FORWARDING_FAILED, HEAD_START_S, g
 from swarm.network.nat.relay_choice import require_iroh
 from swarm.network.transport.direct_streams import DIAL_S
 from swarm.network.transport.endpoint import Dial, Endpoint
-from swarm.network.transport.known_peers import NOBODY, KnownPeers
 from swarm.network.transport.link import Link
+from swarm.network.transport.peer_lookup import NOBODY, PeerLookup
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.keys import Keypair
@@ -27,7 +27,7 @@ ONLINE_S = 10.0
 class RelayedLinks:
     """Contacts the relay only when a dial needs it, or at `go_online`. Use it only on the network's event loop."""
 
-    def __init__(self, keypair: Keypair, identity: TlsIdentity, peers: KnownPeers = NOBODY) -> None:
+    def __init__(self, keypair: Keypair, identity: TlsIdentity, peers: PeerLookup = NOBODY) -> None:
         self.relay = ""
         self._keypair = keypair
         self._identity = identity

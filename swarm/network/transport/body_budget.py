@@ -9,7 +9,7 @@ from collections import Counter
 from typing import Protocol
 
 from swarm.errors import BadMessage
-from swarm.network.transport.known_peers import NOBODY, KnownPeers
+from swarm.network.transport.peer_lookup import NOBODY, PeerLookup
 
 MAX_BYTES = 1024**3
 """The limit for all bodies together, if there is enough memory"""
@@ -37,7 +37,7 @@ class BodyBudget:
 
     `limit` is for all bodies together. Those of the run's `peers` are dropped last."""
 
-    def __init__(self, *, limit: int = MAX_BYTES, peers: KnownPeers = NOBODY) -> None:
+    def __init__(self, *, limit: int = MAX_BYTES, peers: PeerLookup = NOBODY) -> None:
         self.used = 0
         self._limit = limit
         self._peers = peers

@@ -28,8 +28,8 @@ from swarm.network.transport.greeting import (
     write_greeting,
 )
 from swarm.network.transport.incoming_requests import Answer, RemoteMethod
-from swarm.network.transport.known_peers import NOBODY, KnownPeers
 from swarm.network.transport.link import ByteWriter, Link
+from swarm.network.transport.peer_lookup import NOBODY, PeerLookup
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate, CallRates
@@ -68,7 +68,7 @@ class Endpoint:
         *,
         clock: Callable[[], float],
         budget: BodyBudget,
-        peers: KnownPeers = NOBODY,
+        peers: PeerLookup = NOBODY,
         max_upload: float = math.inf,
         membership: Membership,
         protocol: str = PROTOCOL,

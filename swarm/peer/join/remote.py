@@ -11,7 +11,6 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.company import CompanyRecord
 from swarm.config import RunConfig
 from swarm.network.network import Network
-from swarm.peer.participant_views import StateHolder
 
 
 class Remote:
@@ -90,8 +89,10 @@ class Remote:
 
     # -- Leave --------------------------------------------------------------------------------------------------------
 
-    def deposit(self, peer: StateHolder) -> bool:
-        """Upload the last checkpoint of a peer that leaves, and return whether the remote has it. This blocks."""
+    def deposit(self, run: RunConfig, *, is_complete: bool) -> bool:
+        """Upload the last checkpoint of a peer that leaves, and return whether the remote has it. This blocks.
+
+        `is_complete` says whether the run is, so that no other peer will deposit a later checkpoint."""
         return False
 
 

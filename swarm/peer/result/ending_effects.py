@@ -24,7 +24,8 @@ class PeerEffects(EndingEffects):
         handover = self._peer.handover
         match action:
             case Action.DEPOSIT | Action.DEPOSIT_RESULT:
-                self._is_deposited = self._peer.entry.remote.deposit(self._peer)
+                peer = self._peer
+                self._is_deposited = peer.entry.remote.deposit(peer.run, is_complete=peer.is_complete())
             case Action.PROPOSE:
                 self._peer.retire()
             case Action.EXCHANGE if handover:

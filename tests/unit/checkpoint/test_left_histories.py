@@ -50,7 +50,8 @@ def make_peer(folder: Path, *states: GlobalState) -> tuple[Departures, list[Any]
         )
     events: list[Any] = []
     context: Any = SimpleNamespace(run=SimpleNamespace(fragments=2), emit=events.append, discards=DiscardReport())
-    departures = Departures(context, lambda: appliers, partial(keep_left_history, RunStore(folder), 2))
+    holdings = SimpleNamespace(appliers=lambda: appliers)
+    departures = Departures(context, holdings, partial(keep_left_history, RunStore(folder), 2))
     return departures, appliers, events
 
 

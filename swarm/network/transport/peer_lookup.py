@@ -1,7 +1,7 @@
 """What links need to know about other peers: who takes part in the run, and where to dial them."""
 
 
-class KnownPeers:
+class PeerLookup:
     """This base class knows nobody, and dials the addresses that a caller gives. run_peers.py knows a run's peers."""
 
     def takes_part(self, peer_id: str) -> bool:
@@ -28,4 +28,4 @@ class KnownPeers:
         """Forget a peer that does not belong to the run any more."""
 
 
-NOBODY = KnownPeers()
+NOBODY = PeerLookup()
