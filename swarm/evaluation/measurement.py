@@ -24,8 +24,8 @@ from swarm.evaluation.generation import (
     generate_answers,
     word_for_word_answer,
 )
+from swarm.evaluation.layerwise_model import LayerwiseModel
 from swarm.inference.generation import InferenceModel, PromptFormat, ids_to_text, text_to_ids
-from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.chunked_loss import has_chunked_loss
 from swarm.model.compute.segment_attention import IGNORED, targets_of

@@ -31,9 +31,10 @@ from swarm.units import DURATIONS, printable
 lazy from swarm.peer.join.arrive import SwarmConnection
 lazy from swarm.peer.participant import BaseParticipant
 
-ANNOUNCE_S, LAST_POST_S = 2.0, 3.0
+ANNOUNCE_S = 2.0
+LAST_POST_S = 3.0
 RUN_TICKET_S = 3650 * DURATIONS["d"]
-"""a member's invitation to a run ends by removal, not by date"""
+"""A member's invitation to a run ends by removal, and not by date."""
 
 
 class _RunTickets(Strict):
@@ -94,11 +95,11 @@ class Announcer:
         self._start = time.time_ns() // 10**6
         self._endpoint: Endpoint | None = None
         self._cards: dict[str, Card] = {}
-        """as the boards have shown them, also of peers that are refused"""
+        """The cards that the boards have shown, including those of peers that are refused."""
         self._drafts: dict[str, Letter] = {}
         self._sealed: dict[str, str] = {}
         self._posted: dict[str, tuple[str, dict[str, str] | None]] = {}
-        """board -> its version, and the letters that it has"""
+        """The version of each board, and the letters that it has."""
         self._posting: set[str] = set()
         self._problems: dict[str, str] = {}
         self._background = BackgroundTasks()
@@ -144,7 +145,8 @@ class Announcer:
             await asyncio.gather(*posts, asyncio.sleep(1.25 * POLL_S if is_polled else 0))
 
     async def _apply_removals(self) -> None:
-        network, tickets = self._network, self._run_tickets()
+        network = self._network
+        tickets = self._run_tickets()
         for member in self._group.removed():
             invitation = [decode(tickets[member])[0].holder] if tickets.get(member) else []
             for key in [member, *invitation]:
@@ -154,7 +156,8 @@ class Announcer:
 
     async def _post(self, peer_id: str, maddrs: list[str]) -> None:
         assert self._endpoint is not None
-        (version, posted), letters = self._posted.get(peer_id, ("", None)), self._sealed
+        (version, posted) = self._posted.get(peer_id, ("", None))
+        letters = self._sealed
         try:
             news = None if letters is posted else letters
             roll = await post_letters(self._endpoint, maddrs, ticket=self._ticket, version=version, letters=news)
@@ -174,9 +177,14 @@ class Announcer:
         self._cards = dict(list(self._cards.items())[-MAX_CARDS:])
 
     def _write_letters(self, *, has_run: bool) -> None:
-        roster, removed, maddrs = self._group.roster(), self._group.removed(), self._connection.join_maddrs()
-        stored, drafts, refused = roster, dict[str, Letter](), dict[str, Letter]()
-        cards, boards = roster.cards | self._cards, board_maddrs(maddrs, self._network.peer_id)
+        roster = self._group.roster()
+        removed = self._group.removed()
+        maddrs = self._connection.join_maddrs()
+        stored = roster
+        drafts = dict[str, Letter]()
+        refused = dict[str, Letter]()
+        cards = roster.cards | self._cards
+        boards = board_maddrs(maddrs, self._network.peer_id)
         for member, card in cards.items():
             if refusal := refusal_of(card.verified_ticket(), roster, removed):
                 refused[member] = Letter(number=0, refusal=refusal, ticket_digest=ticket_digest(card.ticket))
@@ -186,7 +194,8 @@ class Announcer:
             roster = roster.model_copy(update={"cards": roster.cards | {member: card}})
         members = [member for member in cards if member not in refused]
         command = join_command(maddrs, key=self._network.membership.keys.printed)
-        addresses, tickets = invitation_in(command).maddrs, self._run_tickets(members)
+        addresses = invitation_in(command).maddrs
+        tickets = self._run_tickets(members)
         for member in members:
             word = encode_invitation(Invitation(addresses, tickets[member])) if has_run else ""
             drafts[member] = Letter(
@@ -196,7 +205,8 @@ class Announcer:
         if drafts == self._drafts and roster == stored:
             return
         self._group.save_roster(roster := roster.with_new_letters(self._run.run_id))
-        self._drafts, self._sealed = drafts, {}
+        self._drafts = drafts
+        self._sealed = {}
         for member, draft in drafts.items():
             with contextlib.suppress(BadMessage):
                 letter = draft.model_copy(update={"number": roster.number})

@@ -71,7 +71,7 @@ class PartBuilder:
         self.cut_tokens = 0
         """This has the meaning of `TextPace.cut_tokens`."""
         self.saved: Checkpoint | None = None
-        """The checkpoint that the part was built from, until the state is restored"""
+        """The checkpoint that the part was built from, until the state is restored."""
 
     def plan(self, choice: RunChoice, device: torch.device) -> HoldingPlan:
         """Decide which part of the model this peer will hold."""
@@ -79,7 +79,9 @@ class PartBuilder:
         if choice.plan is not None:  # it may rest on the consent for other --data
             check_keeps_text_home(choice.plan, self._config, device, self.text_needs)
             return choice.plan
-        entry, network, statuses = self._entry, self._network, self._network.directory.alive()
+        entry = self._entry
+        network = self._network
+        statuses = self._network.directory.alive()
         config = dataclasses.replace(self._config, base=entry.base_folder)
 
         def make_plan(others: Mapping[str, Status], run: RunConfig = entry.run) -> HoldingPlan:
@@ -122,7 +124,8 @@ class PartBuilder:
 
     def build(self, plan: HoldingPlan, held: HeldModel | None, device: torch.device) -> tuple[HoldingPlan, HeldModel]:
         """Build the planned part, or the first fragment of it. `held`: the part that a new run has built already."""
-        entry, network = self._entry, self._network
+        entry = self._entry
+        network = self._network
         if plan.fragment_span[0] > 0 and has_own_text(entry.run, entry.files):
             self._bus.emit(Warning(NOT_READ))
         if held is None:

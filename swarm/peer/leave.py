@@ -16,11 +16,11 @@ from swarm.units import format_count
 lazy from swarm.peer.spare_bases import SpareBases
 
 FINAL_ROUND_S = 30.0
-"""how long to wait for a round with the last contribution, in addition to the time that its bytes may take"""
+"""A peer waits this long for a round with its last contribution, in addition to the time that its bytes may take."""
 HAND_OVER_S = 20.0
-"""how long to wait for other peers: those that leave as well may still have microbatches under way"""
+"""It waits this long for other peers, since those that leave as well may still have microbatches under way."""
 LINGER_S = 1.0
-"""how long to stay at least: other peers notice the end of the run a moment later"""
+"""It stays at least this long, since other peers notice the end of the run a moment later."""
 HANDOVER_POLL_S = 0.3
 CUT_OFF_POLL_S = 1.0
 LAST_DONOR = "once another peer has the newest weights, which only this one can give; Ctrl+C again quits now"
@@ -68,14 +68,16 @@ async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool
     if averager.standby.duty == "surplus":  # it would wait for rounds that it does not follow
         return max(averager.pending(), default=0)
     loop = asyncio.get_running_loop()
-    soonest, deadline = loop.time() + LINGER_S, loop.time() + HAND_OVER_S
+    soonest = loop.time() + LINGER_S
+    deadline = loop.time() + HAND_OVER_S
     # In an open run, anybody can claim to keep a spare copy.
     spares_until = loop.time() + sum(state.num_bytes for state in averager.states()) / result_fetcher.SLOW_BYTES_PER_S
     has_told = False
     missing = 0
     while directory.alive() and loop.time() < deadline:
         await notify_alive_peers(directory)
-        statuses, tips = directory.alive().values(), averager.tips()
+        statuses = directory.alive().values()
+        tips = averager.tips()
         needed = any(needs_us(status, tips) for status in statuses) or spares_need_us(statuses, tips)
         missing = 0 if averager.is_complete() else tokens_only_here(statuses, tips)
         renews_spares = spares_need_us(statuses, tips) and averager.is_uploading() and loop.time() < spares_until
@@ -164,6 +166,7 @@ def needs_us(status: Status, tips: list[Tip | None]) -> bool:
         for theirs, ours, pending in zip(status.tips, tips, status.pending, strict=False)
         if theirs is not None and ours is not None
     ]
-    behind, ahead = any(theirs < ours for theirs, ours, _ in both), any(theirs > ours for theirs, ours, _ in both)
+    behind = any(theirs < ours for theirs, ours, _ in both)
+    ahead = any(theirs > ours for theirs, ours, _ in both)
     busy = any(pending for _, _, pending in both) or (bool(both) and status.tokens_per_s > 0)
     return behind or (status.leaving and (ahead or busy))

@@ -7,15 +7,15 @@ class PeerPhase(IntEnum):
     """A peer may skip phases, but never returns to an earlier one."""
 
     JOINING = auto()
-    """It meets the other peers, and loads the model and its newest state"""
+    """It meets the other peers, and loads the model and its newest state."""
     ACTIVE = auto()
-    """It takes part in its role"""
+    """It takes part in its role."""
     LEAVING = auto()
-    """It finishes the microbatches under way; other peers send it no new ones"""
+    """It finishes the microbatches under way; other peers send it no new ones."""
     STOPPED = auto()
-    """Training has ended; the remaining drift goes into a last round"""
+    """Training has ended; the remaining drift goes into a last round."""
     AGREEING = auto()
-    """The run is complete, and it exchanges results with the live peers"""
+    """The run is complete, and it exchanges results with the live peers."""
     SERVING = auto()
-    """It has shown its summary, and serves the result to whoever comes"""
+    """It has shown its summary, and serves the result to whoever comes."""
     CLOSED = auto()

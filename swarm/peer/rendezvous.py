@@ -27,9 +27,10 @@ lazy from swarm.network.wire.maddr import best_maddrs, host_and_port, is_public
 if TYPE_CHECKING:
     from swarm.network.network import Network
 
-_POLL_S, _ADDRESSES_S = 0.25, 15.0
+_POLL_S = 0.25
+_ADDRESSES_S = 15.0
 _MEMORY_BYTES = 2**29
-"""what a small server can spare; it limits the uploads to the mailbox that are in memory at once"""
+"""A small server can spare this much. It limits the uploads to the mailbox that are in memory at once."""
 _NO_PUBLIC_ADDRESS = (
     "This machine has no public address. If it has one outside, as cloud machines do, add "
     "--listen /ip4/0.0.0.0/tcp/PORT --announce /ip4/ADDRESS/tcp/PORT."
@@ -52,7 +53,8 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
             why="its job is to be reachable itself and to connect others",
             do="leave it out",
         )
-    stop, bus = Stop(), Bus()
+    stop = Stop()
+    bus = Bus()
     stop.install()
     with Home.open(config.home) as home, contextlib.ExitStack() as stack:
         steering = stack.enter_context(contextlib.closing(Steering(config, home.path)))
@@ -96,7 +98,8 @@ class _RendezvousPeer:
                 network.stop()
 
     def _start(self, network: Network) -> None:
-        config, home = self._steering.config, self._home
+        config = self._steering.config
+        home = self._home
         listen = config.listen or next(listen_choices(home.listen_port))
         network.run(network.start_as_rendezvous(folder=home.path, listen=listen, announce=config.announce))
         for callback in self._callbacks:
@@ -151,7 +154,8 @@ class _RendezvousPeer:
 
     def handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
-        steering, activity = self._steering, self._activity
+        steering = self._steering
+        activity = self._activity
         steering.execute(request, finish=self._stop.ask)
         lines = [activity_line(activity), f"forwarded {format_bytes(self._forwarded_bytes)}"]
         for callback in self._callbacks:

@@ -35,17 +35,17 @@ TELL_PEERS_S = 10.0
 @dataclass(frozen=True)
 class RunSurvey:
     is_running: bool
-    """Whether the owner's peer is in this run"""
+    """Whether the owner's peer is in this run."""
     mailbox: OwnerRemote | None = None
-    """None if the run has none, or if the owner's peer is running it and so uses the mailbox itself"""
+    """It is None if the run has none, or if the owner's peer is in the run and so uses the mailbox itself."""
     observer: Observer | None = None
-    """None if no peer answers"""
+    """It is None if no peer answers."""
     mailbox_tokens: int = 0
     live_tokens: int = 0
     seconds_left: float | None = None
-    """Until the planned end, if the owner's peer is training"""
+    """The time until the planned end, if the owner's peer is training."""
     trained_tokens: int = 0
-    """`live_tokens` and the work that is in no commit yet"""
+    """This adds the work that is in no commit yet to `live_tokens`."""
 
     def furthest_tokens(self, store: RunStore, run: RunConfig) -> int:
         """The tokens of the furthest known copy, including the one in the run's `store`."""
@@ -120,8 +120,12 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
     mailbox."""
     store = home.run_store(run.run_id)
     keypair = Keypair(home.key_bytes())
-    is_current, mailbox, observer = is_running(home, run), None, None
-    mailbox_tokens, live_tokens, present = 0, 0, set[str]()
+    is_current = is_running(home, run)
+    mailbox = None
+    observer = None
+    mailbox_tokens = 0
+    live_tokens = 0
+    present = set[str]()
     trained_tokens = 0
     with contextlib.ExitStack() as stack:
         if not is_current and (mailbox := _open_remote(home, run, stack)):
@@ -158,7 +162,8 @@ def _open_remote(home: Home, run: RunConfig, stack: contextlib.ExitStack) -> Own
 
 def tell_peers(observer: Observer, amendment: Amendment) -> int:
     """Send the amendment to all live peers, and return how many have received it."""
-    network, header = observer.network, {"amendment": amendment.model_dump()}
+    network = observer.network
+    header = {"amendment": amendment.model_dump()}
 
     async def tell(peer_id: str) -> bool:
         try:

@@ -41,10 +41,11 @@ from swarm.store.garbage import text_budget_bytes
 from swarm.units import format_bytes
 
 EARLY_TEXT_BYTES = 4_000_000
-"""are fetched while the peer joins. The rest waits until it trains, so that the model comes first"""
+"""This much is fetched while the peer joins. The rest waits until it trains, so that the model comes first."""
 STALLED_TEXT_S = 60.0
 TEXT_TOPIC = "shared text"
-MISSING_S, RETRY_S = 60.0, 10.0
+MISSING_S = 60.0
+RETRY_S = 10.0
 ADDED_TOPIC = "added text"
 WITHHELD_TOPIC = "withheld text"
 WATCH_S = 1.0
@@ -75,7 +76,7 @@ class SharedText(TextSource):
         self._deleted = DeletedRows.of(run, store, files, network.keypair)
         self._checking = asyncio.Lock()
         self.is_withheld = False
-        """Whether this peer has found rows of the text deleted in its files"""
+        """Whether this peer has found rows of the text deleted in its files."""
         self._own: ChunkStore | None = None
         self._own_shards: dict[str, list[Shard]] = {}
         self._stream: SharedStream | None = None
@@ -157,7 +158,8 @@ class SharedText(TextSource):
 
     def start(self) -> None:
         """Fetch the rest of the text in the background."""
-        self._fetcher.limit_bytes, self._fetcher.fetched_at = self._max_bytes, time.monotonic()
+        self._fetcher.limit_bytes = self._max_bytes
+        self._fetcher.fetched_at = time.monotonic()
 
     def spare_disk(self) -> int | None:
         """What the text leaves of the user's disk limit for spare copies."""
@@ -176,11 +178,13 @@ class SharedText(TextSource):
 
     def report_progress(self) -> None:
         """Say when all text is here, or when no more of it comes. Call it once a second while the peer trains."""
-        store, fetching = self._store, self._fetching
+        store = self._store
+        fetching = self._fetching
         if store is None or fetching is None or self._fetcher.limit_bytes < self._max_bytes:
             return
         if fetching.done() and not fetching.cancelled():
-            self._fetching, error = None, fetching.exception()
+            self._fetching = None
+            error = fetching.exception()
             why = error.summary if isinstance(error, DiskFull) else repr(error)
             self._bus.emit(Warning(f"this peer trains on {_percent(store)} of the shared text: {why}", TEXT_TOPIC))
             return
@@ -198,7 +202,8 @@ class SharedText(TextSource):
 
     def warn_before_leaving(self) -> None:
         """Warn if this peer takes the only complete copy with it."""
-        store, alive = self._store, self._network.directory.alive().values()
+        store = self._store
+        alive = self._network.directory.alive().values()
         is_needed = any(status.text is not None and not status.leaving for status in alive)
         if store is not None and store.is_complete and is_needed and not self._others_have_all(store):
             self._bus.warn(
@@ -229,7 +234,8 @@ class SharedText(TextSource):
             await asyncio.sleep(WATCH_S)
 
     async def _get_manifest(self) -> ChunkStore:
-        deadline, store = time.monotonic() + self._config.join_timeout_s, self._store
+        deadline = time.monotonic() + self._config.join_timeout_s
+        store = self._store
         while store is None:
             store = await self._fetcher.fetch_manifest(self._files.folder, self._run.text_digest)
             if store is None and time.monotonic() > deadline:
@@ -325,7 +331,8 @@ class AdditionFollower:
             await asyncio.sleep(FETCH_POLL_S)
 
     async def _follow(self) -> None:
-        store, announced = self._store, self._averager.changes().added_text
+        store = self._store
+        announced = self._averager.changes().added_text
         if announced is not None and announced.digest != store.additions_digest:
             if not await asyncio.to_thread(store.load_additions, announced.digest):
                 await self._fetcher.fetch_additions(store, announced.digest)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from swarm.inference.layerwise_model import LayerwiseModel
+from swarm.evaluation.layerwise_model import LayerwiseModel
 from swarm.model.objectives.training_loss import predictions_of
 from swarm.model.tensors import named_tensors
 from swarm.model.weights import initial_weights

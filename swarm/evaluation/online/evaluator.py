@@ -24,6 +24,7 @@ from swarm.evaluation.dataset import Subset
 from swarm.evaluation.few_shot import rank_labels, trains_few_shot, with_few_shot_score
 from swarm.evaluation.forgetting import forgetting_advice, with_general_loss
 from swarm.evaluation.generation import CACHE_BYTES, FIRST_BATCH_ROWS, Answer
+from swarm.evaluation.layerwise_model import LayerwiseModel
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.measured_peer import MeasuredPeer
@@ -34,7 +35,6 @@ from swarm.events import Check, Validation
 from swarm.host.hardware.container import usable_cores
 from swarm.host.hardware.device import available_bytes, is_single_threaded
 from swarm.host.hardware.reading_memory import validates_by_layer
-from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.fragments import fragments_of
 from swarm.model.lora import adapters_off

@@ -23,10 +23,10 @@ from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.dataset import Example, Subset
 from swarm.evaluation.generation import Answer, word_for_word_answer
+from swarm.evaluation.layerwise_model import LayerwiseModel
 from swarm.evaluation.measurement import Measurement
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.malloc import trim_heaps
-from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.segment_attention import attention_inputs, targets_of
 from swarm.model.fragments import fragments_of, frozen_counts

@@ -61,15 +61,15 @@ from swarm.peer.reports.contributor_book import read_names
 from swarm.store.server import Server
 
 MEET_S = 5.0
-"""how long a newcomer waits until it knows a holder of every fragment"""
+"""A newcomer waits this long until it knows a holder of every fragment."""
 LATE_S = 1.0
-"""how long it waits for the status of every peer, once it knows enough, and for a link. A machine that has lost its
-power is in the DHT for another minute, and dialing it takes ten seconds"""
+"""Once it knows enough, it waits this long for the status of every peer, and for a link. A machine that has lost its
+power is in the DHT for another minute, and dialing it takes ten seconds."""
 RENDEZVOUS_S = 3.0
-"""how long a peer that joins or resumes waits for its rendezvous peer"""
+"""A peer that joins or resumes waits this long for its rendezvous peer."""
 REMEMBER_S = 600.0
-"""how often the peers that are alive are put in front of the address book: otherwise newcomers would push out the peers
-that stay"""
+"""The live peers are put in front of the address book this often. Otherwise, newcomers would push out those that
+stay."""
 WAITING = "for the peer that invited you: ask them to start it"
 KEY_REFUSED = (
     "a colleague is online, but does not know this peer or its key. If they are still in this run, ask for the join "
@@ -81,16 +81,16 @@ KEY_REFUSED = (
 class SwarmEntry:
     run: RunConfig
     folder: Path
-    """The run's folder in the home folder"""
+    """The run's folder in the home folder."""
     base_folder: str | None
-    """where this computer has the frozen base model of the run"""
+    """Where this computer has the run's frozen base model."""
     files: LocalFiles
-    """The local files that the run may read as text"""
+    """The local files that the run may read as text."""
     trusted: Sequence[str]
-    """the peers that this one trusts before it has a history of its own"""
+    """The peers that this one trusts before it has a history of its own."""
     connection: SwarmConnection
     server: Server
-    """gives other peers the objects that this one shares"""
+    """It gives other peers the objects that this one shares."""
     remote: Remote = NO_REMOTE
 
     @property
@@ -104,9 +104,9 @@ class Meeting:
 
     num_others: int
     reachability: Reachability
-    """whether other peers can dial this one"""
+    """Whether other peers can dial this one."""
     reachability_s: float
-    """seconds that it took to find that out"""
+    """It took this many seconds to find that out."""
 
 
 def enter_swarm(
@@ -172,7 +172,8 @@ def enter_swarm(
 
 def _run_of_line(config: PeerConfig, home: Home) -> RunConfig | None:
     """The stored run that this join command has joined before. A line with an unknown key may be for another."""
-    run, key = run_joined_before(config, home), key_in(config.initial_peers)
+    run = run_joined_before(config, home)
+    key = key_in(config.initial_peers)
     return run if run is not None and (not key or has_key(home.run_store(run.run_id), key)) else None
 
 
@@ -211,22 +212,22 @@ class SwarmConnection:
         self._waits = waits
         self._remote = remote
         self._needs_peers = False
-        """this peer has no state of the run to begin with"""
+        """Whether this peer has no state of the run to begin with."""
         self._book = AddressBook(home, me=network.peer_id)
         self._initial_maddrs: list[str] = []
         self._nearby: NearbyPeers | None = None
         self._answered: list[str] = []
-        """ids of the peers that answered at the start"""
+        """The ids of the peers that answered at the start."""
         self._publishing: asyncio.Task[None] | None = None
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._linking: list[asyncio.Task[None]] = []
-        """tasks are kept here, because an event loop does not keep them alive"""
+        """Tasks are kept here, because an event loop does not keep them alive."""
         self._forwarders = OwnForwarders(network)
         self.own_relay: OwnRelay
         self._relaying: asyncio.Task[None] | None = None
         self._found = reachability.judge([], port=0)
         self._judged = frozenset[str](), 0
-        """this peer's addresses when that was found out, and how far away the farthest peer was that was asked"""
+        """The addresses that this peer had when that was found, and the distance of the farthest peer it asked."""
         self._remembered_at = time.monotonic()
 
     @property
@@ -249,7 +250,8 @@ class SwarmConnection:
     ) -> None:
         """Start networking. `run`: the one that this peer expects, if any; `run_id`: the one that it looks for. Raises
         JoinError (no peer answers, clock off, identity in use) or NetworkError (port)."""
-        config, home = self._config, self._home
+        config = self._config
+        home = self._home
         for leftover in home.path.glob("p2p-*"):  # left by a peer whose watchdog was killed, too
             shutil.rmtree(leftover, ignore_errors=True)
         wanted = [without_key(maddr) for maddr in config.initial_peers if peer_id_of(maddr) != self._network.peer_id]
@@ -302,7 +304,8 @@ class SwarmConnection:
 
     async def _dial(self, wanted: list[str], listen: list[str], run_id: str | None) -> list[str]:
         """Link to the first peers, and return their ids. `wanted`: the addresses in the join command."""
-        endpoint, maddrs = self._network.endpoint, self._initial_maddrs
+        endpoint = self._network.endpoint
+        maddrs = self._initial_maddrs
         self._relaying = asyncio.create_task(self.own_relay.stay_online(self._network.relayed_links))
         if self._config.mdns == "on":
             self._nearby = NearbyPeers(self._network, listen, maddrs, run_id)
@@ -379,7 +382,8 @@ class SwarmConnection:
 
     async def _find_reachability(self, run: RunConfig) -> float:
         """Link to a few peers that can be dialed, and ask them. Returns the seconds that it took."""
-        network, began = self._network, time.monotonic()
+        network = self._network
+        began = time.monotonic()
         statuses = await network.dht.statuses(run.run_id)
         public = {p: s.maddrs for p, s in statuses.items() if s.maddrs and s.reach in (reachability.PUBLIC, "")}
         first = list(public)[: reachability.MAX_ASKED]
@@ -452,7 +456,8 @@ class SwarmConnection:
 
         A peer that is alone looks for all peers that it has ever met, since they may be back. Otherwise it asks the
         others again, if its own addresses have changed (a laptop moves) or a peer farther away can be asked."""
-        network, alive = self._network, self._network.directory.alive()
+        network = self._network
+        alive = self._network.directory.alive()
         before = self._found.reach, self._forwarders.has_rendezvous
         await network.refresh_addresses()
         if not alive:
@@ -474,12 +479,15 @@ class SwarmConnection:
     async def _judge(self, witnesses: list[str]) -> None:
         """Ask these peers or the rendezvous peers, whichever are farther away, whether they can dial this one. If none
         answers, what was known stays."""
-        network, groups = self._network, self._groups(witnesses)
+        network = self._network
+        groups = self._groups(witnesses)
         judged = frozenset(network.maddrs), max((scope for scope, _, _ in groups), default=0)
         for _, endpoint, peers in groups or [(0, network.endpoint, [])]:  # a peer without a port needs no witness
             found = await reachability.ask(endpoint, peers, port=self._port())
             if found.reach:
-                self._found, self._judged, network.directory.reach = found, judged, found.reach
+                self._found = found
+                self._judged = judged
+                network.directory.reach = found.reach
                 return
 
     def _groups(self, witnesses: list[str]) -> list[tuple[int, Endpoint, list[str]]]:

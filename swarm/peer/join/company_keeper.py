@@ -20,7 +20,7 @@ from swarm.units import format_names
 
 COMPANY_POLL_S = 0.2
 DEAF_S = 2.0
-"""If the daemon has not answered for this long, that is why others have fallen silent"""
+"""If the daemon has not answered for this long, that is why others have fallen silent."""
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class CompanyKeeper:
         self._saved: tuple[CompanyRecord, dict[int, Holder]] | None = None
         self._saving = threading.Lock()
         self.error: HomeError | None = None
-        """Why the peer must leave: it has company, and its next start would not wait for that"""
+        """Why the peer must leave: it has company, and its next start would not wait for that."""
         self._deserted_at = time.monotonic()
         record = load_company(entry.store)
         self._knows_company = bool(record.peers)

@@ -28,12 +28,12 @@ lazy from swarm.peer.result.whole_base import fetch_whole_base, missing_base_fra
 lazy from swarm.peer.run_survey import absent_members
 
 QUIET_WAIT_S = 2.0
-"""Shorter waits are not reported"""
+"""Shorter waits are not reported."""
 EXTENSION_S = 300.0
-"""How long a friend who restarts a complete run waits for its owner, who may be starting it with a new length"""
+"""How long a friend who restarts a complete run waits for its owner, who may be starting it with a new length."""
 DISK_RETRY_S = 2.0
 DISK_GRACE_S = 20.0
-"""How long a full disk keeps a script waiting that has asked the peer to stop"""
+"""How long a full disk keeps a script waiting that has asked the peer to stop."""
 
 
 def is_attended(config: PeerConfig) -> bool:

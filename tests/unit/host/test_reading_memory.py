@@ -17,12 +17,12 @@ import torch
 
 from swarm.config import run_from_dict
 from swarm.data.base.batch import Batch
+from swarm.evaluation.layerwise_model import LayerwiseModel
 from swarm.export.plain_weights import PlainWeights
 from swarm.host.hardware.malloc import return_freed_memory
 from swarm.host.hardware.reading_memory import loading_bytes
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.own_process import environment
-from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.model.tensors import named_tensors
 from swarm.train.held_model import CPU, build_held_model
 from swarm.train.memory.memory_planner import planner_of

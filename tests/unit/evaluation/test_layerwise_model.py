@@ -15,15 +15,15 @@ import torch
 from swarm.averaging.state.global_state import stored_state
 from swarm.averaging.state.state_store import StateStore
 from swarm.data.base.batch import Batch
+from swarm.evaluation import layerwise_model
 from swarm.evaluation.dataset import Subset
+from swarm.evaluation.layerwise_model import LayerwiseModel
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.online import evaluator as evaluator_module
 from swarm.evaluation.online.evaluator import NOT_GENERATED, Evaluator
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModelScorer
 from swarm.events import Check, Warning
 from swarm.host.hardware.retention import FILE_RETENTION
-from swarm.inference import layerwise_model
-from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.objectives.training_loss import predictions_of
 from swarm.model.tensors import named_tensors
