@@ -157,8 +157,8 @@ class RoundContext:
         self.amendments = KnownAmendments(self.run)
         me = self.keypair.peer_id
         self.names = PeerNames(lambda: self.directory.alive(), owner=me if is_owner(self.run, me) else None)
-        self.reputation = Reputation(self.emit, names=self.names)
-        self.work_report = WorkReport(me, self.names, self.emit)
+        self.reputation = Reputation(self.bus, names=self.names)
+        self.work_report = WorkReport(me, self.names, self.bus)
         self.delays = LineDelays(self.endpoint, self.directory, self.tasks)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
         self._weight_user: WeightUser | None = None

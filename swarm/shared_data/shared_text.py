@@ -89,7 +89,7 @@ class SharedText(TextSource):
         shards = own_shards(self._run, local, warn=self._bus.warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
         if self._deleted is not None:
-            remove_hidden_text(self._run_store, store, self._deleted, self._cleaner, self._warn)
+            remove_hidden_text(self._run_store, store, self._deleted, self._cleaner, self._bus.warn)
         self._server.share(TEXT, TextObjectSource(store, self._cleaner, self._check_withheld))
         if self._deleted is not None:
             self._watching = self._network.submit(self._watch_files())

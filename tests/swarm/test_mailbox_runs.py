@@ -17,11 +17,11 @@ from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.errors import NotAdmitted, PeerRefused
 from swarm.mailbox import base_files, run_mailbox
 from swarm.mailbox.client import MailboxClient
-from swarm.mailbox.deposit import deposit_work, reason_to_rejoin
 from swarm.mailbox.owner_mailbox import OwnerMailbox
 from swarm.mailbox.store import MailboxStore
 from swarm.peer.invitations.invitation import invite_line
 from swarm.store.inputs import text_folder
+from tests.features import deposit_work, reason_to_rejoin, start_rendezvous
 from tests.full_disk import FullDisk
 from tests.swarm.network_support import LOOPBACK, Nets
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run

@@ -108,7 +108,7 @@ def test_the_record_is_bounded(monkeypatch):
 def mailbox(nets, folder, tmp_path):
     """Its store, and a function that connects a person with a ticket."""
     store, meeting = MailboxStore(tmp_path / "mailbox", 10**7), nets.make("rendezvous")
-    meeting.run(meeting.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[], mailbox=store))
+    meeting.run(start_rendezvous(meeting, folder=folder, listen=LOOPBACK, announce=[], mailbox=store))
 
     def connect(person, own):
         network = nets.make(person)

@@ -17,7 +17,6 @@ from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.state.global_state import GlobalState
 from swarm.checkpoint.checkpoint import keep_left_history
 from swarm.errors import DiskFull
-from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.home.transaction import numbered_folders
 from swarm.network.wire.records import Tip

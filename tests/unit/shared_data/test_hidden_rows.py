@@ -10,6 +10,7 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.data.sources import chunk_writer
+from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.mailbox.remote_store import SealedFile
 from swarm.mailbox.text_files import chunks_to_collect, text_changes
@@ -92,7 +93,7 @@ def test_a_member_exchanges_its_originals(tmp_path):
 
     async def fetch():
         swarm = Swarm(TEXT, ada=TextObjectSource(owner.store(), ChunkCleaner(owner.run, owner.key), is_never_withheld))
-        fetcher = TextFetcher(swarm, ChunkCleaner(owner.run, MEMBER), warn=lambda text: None)
+        fetcher = TextFetcher(swarm, ChunkCleaner(owner.run, MEMBER), bus=Bus())
         fetching = asyncio.ensure_future(fetcher.run_forever(member, max_bytes=lambda: 10**9))
         async with asyncio.timeout(10 * text_exchange.OFFER_S):
             while SECRET in trained(member):
