@@ -28,11 +28,11 @@ def callback_of(participant, kind):
     return callback
 
 
-def text_balance(participant):
+def balance_of(participant):
     return callback_of(participant, PrivateDataCallback).balance
 
 
-def shared_text(participant):
+def shared_text_of(participant):
     return callback_of(participant, SharedDataCallback).text
 
 

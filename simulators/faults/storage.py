@@ -65,7 +65,7 @@ class OpenObjectSource(delivery.DeliveryObjectSource):
     """Delivers one run to anybody."""
 
     def __init__(self, store: RunStore, run: RunConfig) -> None:
-        super().__init__(mock.Mock(), lambda: None, list)
+        super().__init__(mock.Mock(), mock.Mock(averager=None))
         self._run = run
         self._store = store
 

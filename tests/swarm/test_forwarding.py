@@ -14,6 +14,7 @@ from swarm.network.discovery import join
 from swarm.network.nat import forwarded_links, forwarder, rendezvous
 from swarm.network.transport.direct_streams import open_stream
 from swarm.network.wire.maddr import through
+from tests import features
 from tests.swarm.network_support import (
     LOOPBACK,
     OFTEN,
@@ -34,7 +35,7 @@ MB = 1024 * 1024
 
 def start_rendezvous(nets, name="rendezvous", listen=LOOPBACK):
     network = nets.make(name)
-    network.run(start_rendezvous(network, folder=nets._folder, listen=listen, announce=[]))
+    network.run(features.start_rendezvous(network, folder=nets._folder, listen=listen, announce=[]))
     return network
 
 

@@ -16,6 +16,7 @@ from swarm.home.run_store import RunStore
 from swarm.private_data import text_balance, text_lister, text_messages
 from swarm.private_data.callback import NO_BALANCE
 from swarm.private_data.pause_notice import PauseNotice
+from tests.features import balance_of
 from tests.swarm.support import Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_collector import joined
 from tests.swarm.test_mailbox_runs import WAIT_S, invitation_of, warnings
@@ -115,7 +116,7 @@ def test_a_friend_who_is_online_but_takes_no_steps_is_named_and_the_wait_has_a_l
         ada = joined(make, tmp_path / "friend", **invitation_of(owner) | {"data": data}, name="ada")
         for peer in ada, owner:
             peer.participant.start_training()
-        balance = text_balance(owner.participant)
+        balance = balance_of(owner.participant)
         with monkeypatch.context() as stuck:
             stuck.setattr(ada.participant.averager.gate, "may_read", lambda: False)
             wait(lambda: balance.overdue(1.0), "the end of the wait")
@@ -154,9 +155,9 @@ def test_a_text_is_listed_although_the_owners_disk_is_full(tmp_path, monkeypatch
 def test_a_pause_is_no_timeout_and_can_change_while_the_peer_is_offline(tmp_path):
     with peers_in_process() as make:
         owner, ada = start_both(make, tmp_path)
-        balance = text_balance(owner.participant)
+        balance = balance_of(owner.participant)
         assert ada.participant.diagnostics()["text_is_needed"]
-        text_balance(ada.participant).announce_pause(time.time() + 3600)
+        balance_of(ada.participant).announce_pause(time.time() + 3600)
         ada.participant.leave()
         ada.participant.close()
         wait(lambda: "waits for ada (paused until" in warnings(owner), "the end of the pause on the screen")
@@ -181,7 +182,7 @@ def test_the_owner_can_finish_without_a_friend_whose_new_computer_then_takes_ove
         wait(lambda: "goes on until ada returns" in warnings(owner), "the end of the wait")
         tokens = averager.swarm_tokens()
         wait(lambda: averager.swarm_tokens() > tokens + 2 * ROUND, "rounds without the friend")
-        assert averager.total_tokens() < 41_000_000 and text_balance(owner.participant).overdue(0.0) is None
+        assert averager.total_tokens() < 41_000_000 and balance_of(owner.participant).overdue(0.0) is None
         assert invite.main(["ada", "--home", str(owner.home.path)]) == 0
         assert "ada already has a text" in capsys.readouterr().err
         file = tmp_path / "ada" / "text.txt"
@@ -191,7 +192,7 @@ def test_the_owner_can_finish_without_a_friend_whose_new_computer_then_takes_ove
             joined(make, tmp_path / "refused", **invitation_of(owner) | options, finish_without_absent=True)
         new = joined(make, tmp_path / "new", **invitation_of(owner) | options).participant
         new.start_training()
-        wait(lambda: new.trainer.tokens and text_balance(new).views[1].text.earlier, "steps on the new version")
+        wait(lambda: new.trainer.tokens and balance_of(new).views[1].text.earlier, "steps on the new version")
         [_, text] = averager.context.amendments.newest.texts
         assert 0 < text.new_tokens < 30 and averager.total_tokens() > 70_000_000
 

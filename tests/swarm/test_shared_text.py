@@ -18,6 +18,7 @@ from swarm.events import Activity, Check, Ready, Warning
 from swarm.peer.data import text_watch
 from swarm.shared_data import shared_text
 from swarm.store.inputs import text_folder
+from tests.features import shared_text_of
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import ask_everything
 from tests.unit.data.task_sets import write_jsonl
@@ -83,7 +84,7 @@ def test_a_friend_needs_no_text_and_passes_it_on_after_the_starter_has_left(make
     first.close()
 
     third = join(make, tmp_path / "third", friend)
-    shared_text(third.participant).start()
+    shared_text_of(third.participant).start()
     wait_until(lambda: chunks_of(third).is_complete, timeout_s=WAIT_S, what="all text from the friend")
 
 
@@ -139,7 +140,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
     honest = join(make, tmp_path / "honest", first)
     wait_until(lambda: chunks_of(honest).is_complete, timeout_s=WAIT_S, what="all text")
     honest.close()
-    shared_text(first.participant)._store.compressed = lambda chunk: zlib.compress(b"x" * chunk.size)
+    shared_text_of(first.participant)._store.compressed = lambda chunk: zlib.compress(b"x" * chunk.size)
 
     misled = make(tmp_path / "friend", initial_peers=first.maddrs, data=None, join_timeout_s=5.0)
     with pytest.raises(JoinError, match="no peer has sent the shared text") as caught:
@@ -165,7 +166,7 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
     lost, damaged = store.manifest.sources["data"].train[:2]
     (store.folder / f"{lost.digest}.chunk").unlink()
     (store.folder / f"{damaged.digest}.chunk").write_bytes(b"damaged")
-    asked, origin = [], shared_text(first.participant)._store
+    asked, origin = [], shared_text_of(first.participant)._store
     send = origin.compressed
     origin.compressed = lambda chunk: asked.append(chunk) or send(chunk)
     train(join(make, tmp_path / "friend", first))
