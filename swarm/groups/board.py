@@ -18,13 +18,13 @@ from pydantic import Field
 from swarm.errors import PeerRefused
 from swarm.groups.letters import GROUP_ID, MAX_LETTER_BYTES, MAX_MEMBERS, Card
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, decode
-from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import PeerIdText, Strict, parse
+lazy from swarm.network.network import Network
 
 GROUP_PROTOCOL = "/swarm/group/1"
 BOARD_CALLS = CallRate(2.0, burst=20)
