@@ -28,8 +28,8 @@ class GroupsCallback(PeerCallback):
     def close(self, participant: Participant) -> None:
         self._announcement.close()
 
-    def on_rendezvous(self, network: Network, home: Home, config: PeerConfig, bus: Bus) -> None:
-        network.run(Board().start(network))
+    async def on_rendezvous(self, network: Network, home: Home, config: PeerConfig, bus: Bus) -> None:
+        await Board().start(network)
 
     def known_members(self, home: Home, run: RunConfig, names: dict[str, str]) -> dict[str, str]:
         cards = OwnedGroup(home.path).roster().cards

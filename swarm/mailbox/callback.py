@@ -50,7 +50,7 @@ class MailboxCallback(PeerCallback):
             return "to get a newer model from the mailbox"
         return ""
 
-    def on_rendezvous(self, network: Network, home: Home, config: PeerConfig, bus: Bus) -> None:
+    async def on_rendezvous(self, network: Network, home: Home, config: PeerConfig, bus: Bus) -> None:
         if not config.mailbox:
             return
         try:

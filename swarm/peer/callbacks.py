@@ -187,8 +187,8 @@ class PeerCallback:
 
     # -- Without a participant: a rendezvous peer that has no run, and the commands of a run's owner -------------------
 
-    def on_rendezvous(self, network: Network, home: Home, config: PeerConfig, bus: Bus) -> None:
-        """A rendezvous peer is about to accept links. Register the feature's services with its network here."""
+    async def on_rendezvous(self, network: Network, home: Home, config: PeerConfig, bus: Bus) -> None:
+        """A rendezvous peer is about to accept links. Register services here, on the network's event loop."""
 
     def rendezvous_lines(self) -> list[str]:
         """Return further lines of a rendezvous peer's status. This runs on any thread."""

@@ -103,7 +103,7 @@ class _RendezvousPeer:
         listen = config.listen or next(listen_choices(home.listen_port))
         network.run(network.start_as_rendezvous(folder=home.path, listen=listen, announce=config.announce))
         for callback in self._callbacks:
-            callback.on_rendezvous(network, home, config, self._bus)
+            network.run(callback.on_rendezvous(network, home, config, self._bus))
         network.run(network.accept_links())
         port = next((place[1] for place in map(host_and_port, network.maddrs) if place is not None), None)
         if port is not None and not config.listen:
