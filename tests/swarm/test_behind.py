@@ -14,6 +14,8 @@ def test_no_microbatch_is_routed_to_a_peer_that_is_behind(tmp_path, monkeypatch)
         participant = peer.participant
         participant.start()
         wait_until(lambda: stage_peers(participant.alive_statuses), timeout_s=60, what="its offer")
-        monkeypatch.setattr(participant.averager.synchronizer.backlog, "behind", lambda: [0])
+        backlog = participant.averager.synchronizer.backlog
+        monkeypatch.setattr(backlog, "behind", lambda: [0])
+        backlog.update_gate()
         wait_until(lambda: not stage_peers(participant.alive_statuses), timeout_s=60, what="its withdrawal")
         assert participant.alive_statuses and not participant.averager.gate.may_serve()
