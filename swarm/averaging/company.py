@@ -206,7 +206,8 @@ class LastActivePeers:
         return dict(list(names.items())[:MAX_COMPANY])
 
     def _add_contributors(self) -> None:
-        """In place of a lost record. Catching up with another returning peer can show further contributors."""
+        """Add the contributors in place of a lost record. Catching up with another returning peer can show further
+        contributors."""
         if not self._is_lost:
             return
         credited = [peer_id for state in self._averager.states() for peer_id in state.credit if peer_id != OTHERS]

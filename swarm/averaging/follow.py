@@ -18,14 +18,14 @@ from swarm.errors import NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Tip
 
 FOLLOW_AFTER_S = 0.5
-"""a commit usually arrives by itself within this time"""
+"""A commit usually arrives by itself within this time"""
 DISTRUST_S, MAX_DISTRUST_S = 5.0, 80.0
-"""how long a peer is excluded from rounds if it claims another version and cannot provide it. The time doubles, so that
+"""How long a peer is excluded from rounds if it claims another version and cannot provide it. The time doubles, so that
 several such peers are eventually excluded at once"""
 REFUSED_S = 4.0
-"""delay before a tip with too few supporters is considered again, since more peers may be moving to it"""
+"""The delay before a tip with too few supporters is considered again, since more peers may be moving to it"""
 STATE_ROUNDS = 16
-"""results in 4 bits that have as many bytes as a state, with its weights and momentum in 32 bits"""
+"""This many results in 4 bits have as many bytes as a state, with its weights and momentum in 32 bits"""
 
 log = logging.getLogger(__name__)
 
@@ -33,9 +33,9 @@ log = logging.getLogger(__name__)
 @dataclass(frozen=True)
 class _Exclusion:
     digest: str
-    """of this peer's state when it failed to follow the other peer"""
+    """The digest of this peer's state when it failed to follow the other peer"""
     times: int
-    """earlier failures at that state"""
+    """The number of earlier failures at that state"""
     until: float
 
 
@@ -44,14 +44,14 @@ class _CatchUpState:
     """What the follower keeps of one fragment. Times are those of the event loop."""
 
     following: set[bool] = field(default_factory=set)
-    """another peer's tip is being followed: at most that of one peer that this one knows (True), and of one stranger
+    """Another peer's tip is being followed: at most that of one peer that this one knows (True), and of one stranger
     (False). So a stranger that never answers cannot block following a known contributor"""
     downloading: set[bool] = field(default_factory=set)
-    """another history is being looked at, and downloaded where it is preferred; also one of each kind"""
+    """Another history is being looked at, and downloaded where it is preferred; also one of each kind"""
     refused_until: dict[tuple[str, str], float] = field(default_factory=dict)
     """(peer, digest of its tip) that did not move this peer -> when it is looked at again"""
     catch_up_refused: tuple[str, float] = "", 0.0
-    """digest of a version whose next commits were refused, and when that happened first"""
+    """The digest of a version whose next commits were refused, and when that happened first"""
     excluded: dict[str, _Exclusion] = field(default_factory=dict)
 
 

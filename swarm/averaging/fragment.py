@@ -33,13 +33,13 @@ class Lifecycle(enum.Enum):
     """The stages of a fragment at one peer, from its download to its removal."""
 
     JOINING = "joining"
-    """its state is being downloaded: nothing of it is served or averaged yet."""
+    """Its state is being downloaded: nothing of it is served or averaged yet."""
     READY = "ready"
-    """it is trained, served and averaged."""
+    """It is trained, served and averaged."""
     LEAVING = "leaving"
     """as READY, but the peer is about to remove it, so its drift goes into a round soon."""
     GONE = "gone"
-    """this peer has removed it, or could not download it."""
+    """This peer has removed it, or could not download it."""
 
     @property
     def takes_part(self) -> bool:
@@ -53,7 +53,7 @@ TRANSITIONS = {
     Lifecycle.LEAVING: {Lifecycle.GONE},
     Lifecycle.GONE: set[Lifecycle](),
 }
-"""the stages that may follow each stage."""
+"""The stages that may follow each stage."""
 
 
 class FragmentAverager:

@@ -31,7 +31,7 @@ from swarm.store.server import STATE, ObjectSource, Server
 CATCH_UP_S = 5.0
 """time for an invited peer to catch up before the round proceeds without it."""
 COMING_S = MIN_REPLY_S / 2
-"""a peer that needs longer to answer a proposal, because of long microbatches or a catch-up, sends `coming` first."""
+"""A peer that needs longer to answer a proposal, because of long microbatches or a catch-up, sends `coming` first."""
 
 ROUNDS_PER_S, MOST_ROUNDS_PER_S = 10.0, 200.0
 """Rate limits on one peer's proposals: per fragment, and in total or in a `sync` run. They are twice what its scheduler
@@ -40,7 +40,7 @@ PARTS_PER_ROUND, MOST_PARTS = 4, 512
 """Messages of one peer in a round, one for each part: the usual number, and a burst for several rounds of large
 fragments."""
 RESULTS = CallRate(1000.0, burst=1000)
-"""a peer that is behind fetches the results of many small rounds at once."""
+"""A peer that is behind fetches the results of many small rounds at once."""
 
 
 class RequestHandlers(ObjectSource):

@@ -12,14 +12,14 @@ from swarm.averaging.commits.messages import Commit
 
 MAX_EXTRAPOLATION_S = 3.0
 STALE_S = 2.5
-"""the longest expected delay of a status"""
+"""The longest expected delay of a status"""
 FORGET_HOLDER_S = 600.0
-"""a peer that has been silent for this long is forgotten"""
+"""A peer that has been silent for this long is forgotten"""
 MOST_LEFT = 4
-"""a peer's reports are doubted if it withheld more than this multiple of the tokens that it contributed; see
+"""A peer's reports are doubted if it withheld more than this multiple of the tokens that it contributed; see
 `HolderProgress`"""
 MAX_UNUSED_ROUNDS = 16
-"""an honest peer that is left out needs rounds: it discards its drift after 8 of them"""
+"""An honest peer that is left out needs rounds: it discards its drift after 8 of them"""
 
 
 @dataclass
@@ -31,9 +31,9 @@ class _HolderProgress:
     heard_at: float
     leaving: bool
     believed: float = math.inf
-    """upper limit on the pending tokens that are counted"""
+    """The upper limit on the pending tokens that are counted"""
     unused: int = 0
-    """its contributions in a row of which reducers have used nothing"""
+    """Its contributions in a row of which reducers have used nothing"""
 
 
 class HolderProgress:

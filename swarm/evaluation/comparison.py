@@ -23,7 +23,7 @@ from swarm.model.objectives.training_loss import CROSS_ENTROPY, loss_of
 
 OVERLAP = "overlap (chrF)"
 REPEATED_SHARE = 1 / 3
-"""Of the pairs of words in a repetitive answer"""
+"""The share of the pairs of words that are repeated in a repetitive answer"""
 
 
 def compare(before: Measurement, after: Measurement, subset: Subset, run: RunConfig | None = None) -> Scorecard:

@@ -24,12 +24,12 @@ from swarm.train.checks.device_check import check_device, fastest_mode, measure_
 from swarm.units import format_bytes, format_count
 
 BENCHMARK_SHAPES = {"cpu": (4, 512, 8192, 1, 256), "gpu": (8, 1024, 16384, 2, 1024)}
-"""layers, width, vocabulary, sequences, and tokens of a sequence"""
+"""The layers, width, vocabulary, sequences, and tokens of a sequence"""
 TIMED_S, WARM_UP_STEPS = 15.0, 2
 BENCHMARK_RATE = 1e-4
 
 TrainingStep = Callable[[torch.Tensor], object]
-"""takes one optimizer step on these token ids, which are in main memory"""
+"""Takes one optimizer step on these token ids, which are in main memory"""
 
 
 def benchmark_device(device: torch.device) -> Iterator[tuple[str, str]]:

@@ -31,7 +31,7 @@ from swarm.model.structure import structure_of
 
 SCORE_NAME = "unseen tasks"
 NUM_LABELS = 4
-"""Of each task. A prompt shows one solved example of each, and is followed by one question of each"""
+"""The labels of each task. A prompt shows one solved example of each, and is followed by one question of each"""
 WORSE_AT_UNSEEN_TASKS = (
     "the model classifies unseen tasks worse than the original. Try a larger model, or a lower learning rate"
 )

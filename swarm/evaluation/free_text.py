@@ -39,7 +39,7 @@ def _is_prose(answer: str) -> bool:
 
 
 def overlap(reply: str, references: Sequence[str]) -> float:
-    """chrF against the nearest reference, from 0 to 100 (https://aclanthology.org/W15-3049)."""
+    """Return chrF against the nearest reference, from 0 to 100 (https://aclanthology.org/W15-3049)."""
     return float(_metric().sentence_score(reply, references).score)
 
 

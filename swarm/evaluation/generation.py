@@ -34,7 +34,7 @@ class Answer(NamedTuple):
     is_cut: bool = False
     nats: float = 0.0
     reward: float | None = None
-    """None if it is not scored"""
+    """The answer's reward, or None if it is not scored"""
     error: str = ""
     """What a user's reward function has raised for it"""
 

@@ -24,7 +24,7 @@ from swarm.model.compute.segment_attention import IGNORED, targets_of
 from swarm.model.loss import mean_loss, perplexity
 
 DEFAULT_ROWS_PER_SOURCE = 256
-"""these are spread over the text; a smaller number takes the first of them"""
+"""These are spread over the text; a smaller number takes the first of them"""
 Batches = Mapping[tuple[str, str], Batch]
 """(source, objective) -> its held-out rows"""
 
@@ -37,7 +37,7 @@ class Loss:
     objective: str
     nats_per_token: float
     nats_per_byte: float
-    """per byte of the text that the targets encode"""
+    """The loss per byte of the text that the targets encode"""
     targets: int
     sequences: int
 

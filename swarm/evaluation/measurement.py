@@ -41,7 +41,7 @@ class Measurement:
 
     dataset: Dataset
     log_probs: dict[int, list[list[float]]] = field(default_factory=dict)
-    """Of the targets of each sequence"""
+    """The log-probabilities of the targets of each sequence"""
     answers: dict[int, Answer] = field(default_factory=dict)
     word_for_word: dict[int, Answer] = field(default_factory=dict)
     """A by-product of the losses of a `LayerwiseModel`, in case it has no time to generate answers"""
@@ -175,7 +175,8 @@ def _by_layer(
 
 
 def _with_reward(example: Example, answer: Answer, reward: Reward | None) -> Answer:
-    """By default `exact`. It stays None if the reward cannot use the row. Raises RewardError."""
+    """Score an answer, by default with `exact`. Its reward stays None if the reward cannot use the row. Raises
+    RewardError."""
     if not example.is_scored:
         return answer
     if reward is None:

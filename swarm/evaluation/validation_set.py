@@ -42,7 +42,7 @@ CHARS_READ_PER_TOKEN = 32
 SHORT_ANSWER_TOKENS = 64
 """Validation generates answers for the sources whose median answer is this short"""
 SPARE_SHARE = 0.75
-"""By how much a scored answer may exceed its reference. It suffices to tell that an answer does not end"""
+"""A scored answer may exceed its reference by this share. That suffices to tell that an answer does not end"""
 
 
 class ValidationSet:

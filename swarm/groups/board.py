@@ -57,16 +57,16 @@ class Roll(Strict):
     version: Annotated[str, Field(max_length=32)]
     online: Annotated[list[PeerIdText], Field(max_length=MAX_CARDS)]
     cards: Annotated[list[Card], Field(max_length=MAX_CARDS)]
-    """empty if the owner has this version already"""
+    """The members' cards. The list is empty if the owner has this version already"""
     problems: Annotated[dict[PeerIdText, Problem], Field(max_length=MAX_CARDS)] = {}
-    """why online members do not take part"""
+    """Why online members do not take part"""
 
 
 @dataclass
 class _PostedGroup:
     version: str = field(default_factory=lambda: secrets.token_hex(8))
     cards: dict[str, tuple[Card, float, str]] = field(default_factory=dict)
-    """member -> its card, when it last asked, and its problem; the most recent one last"""
+    """Each member's card, when it last asked, and its problem, with the most recent member last"""
     letters: dict[str, str] = field(default_factory=dict)
 
 

@@ -53,14 +53,15 @@ from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 
 WORK_FOLDER = "following"
-"""in the home folder: the daemon's sockets, and the peer's working directory"""
+"""This folder in the home folder has the daemon's sockets, and is the peer's working directory"""
 TICK_S, CHECK_LIMITS_S = 0.5, 2.0
 FIRST_LETTER_S = 5.0
-"""after a start, the stored letter is used only once the boards have had this long to replace it"""
+"""After a start, the stored letter is used only once the boards have had this long to replace it"""
 JOIN_TIMEOUT_S = 120.0
 RETRY_S, MAX_RETRY_S = 5.0, 1800.0
 FINISH_S = 300.0
-"""time for the peer to end by itself after the owner has closed the run, not counting the ending while it advances"""
+"""The time for the peer to end by itself after the owner has closed the run, not counting the ending while it
+advances"""
 
 
 def follow(config: PeerConfig, following: GroupMembership, *, once: bool = False) -> int:
@@ -87,7 +88,7 @@ class GroupMember:
         self._refusal = ""
         self._not_before, self._failures = time.monotonic() + FIRST_LETTER_S, 0
         self._skipped = ""
-        """like `GroupMembership.done`, but forgotten at a restart, after which the options may be different"""
+        """This is like `GroupMembership.done`, but forgotten at a restart, after which the options may be different"""
         with Home.open(self._home) as home:
             keypair = Keypair(home.key_bytes())
             name = home.remembered_name(config.name) or friendly_name(keypair.peer_id)

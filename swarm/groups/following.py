@@ -36,27 +36,27 @@ _PER_RUN_OPTIONS = (
 
 class Consent(Strict):
     max_download: int = DEFAULT_MAX_DOWNLOAD
-    """bytes of models and text for one run"""
+    """The most bytes of models and text for one run"""
     max_disk: int = DEFAULT_MAX_DISK
-    """bytes in the home folder"""
+    """The most bytes in the home folder"""
     use_hub_login: bool = False
     options: dict[str, Any] = {}
-    """fields of `PeerConfig`"""
+    """Fields of `PeerConfig`"""
 
 
 class GroupMembership(Strict):
     ticket: str
-    """for the group"""
+    """The ticket for the group"""
     boards: list[Maddr]
     consent: Consent = Consent()
     letter: Letter | None = None
-    """the newest one"""
+    """The newest one"""
     done: str = ""
-    """the run and start of a letter that needs nothing more"""
+    """The run and start of a letter that needs nothing more"""
     hub_bytes: dict[str, int] = {}
-    """run -> how much the hub cache grew while this peer took part; only the last run"""
+    """How much the hub cache grew while this peer took part in a run. Only the last run is kept"""
     relay: str = ""
-    """the one in the invitation; a letter cannot replace it"""
+    """The one in the invitation; a letter cannot replace it"""
 
 
 def load_following(home: Path) -> GroupMembership | None:
@@ -119,7 +119,8 @@ def hub_cache_bytes() -> int:
 
 
 def exceeded_limit(home: Path, run_id: str, consent: Consent, *, hub_bytes: int) -> str:
-    """Which limit this run has exceeded, and what to do; empty if none. `hub_bytes`: its downloads from the hub."""
+    """Say which limit this run has exceeded and what to do, or return an empty string. `hub_bytes` is the size of its
+    downloads from the hub."""
     store = RunStore.of(home, run_id)
     downloads = hub_bytes + folder_bytes([*model_paths(store), *text_paths(store)])
     if downloads > consent.max_download:

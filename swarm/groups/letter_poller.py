@@ -17,7 +17,7 @@ from swarm.network.wire.keys import Keypair
 
 POLL_S = 2.0
 RECONNECT_S = 30.0
-"""After this long without an answer the daemon is replaced. libp2p would otherwise wait up to five minutes between
+"""After this long without an answer, the daemon is replaced. libp2p would otherwise wait up to five minutes between
 dials, and keep a connection that died while the machine slept"""
 
 
@@ -40,7 +40,7 @@ class LetterPoller:
         self._sealed: dict[str, bytes] = {}
         self._answered_at = float("-inf")
         self.problem = ""
-        """why this member does not take part. Boards can read it, so it names no files"""
+        """Why this member does not take part. Boards can read it, so it names no files"""
 
     @property
     def is_connected(self) -> bool:

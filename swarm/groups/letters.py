@@ -25,7 +25,7 @@ MAX_MEMBERS = 100
 MAX_LETTER_BYTES = 4096
 _KEY_BYTES, _SIGNATURE_BYTES = 32, 64
 _NONCE = bytes(12)
-"""each letter has a key of its own"""
+"""Each letter has a key of its own"""
 
 Serial = Annotated[int, Field(ge=0, lt=2**53)]
 
@@ -50,18 +50,18 @@ class Card(Strict):
 
 class Letter(Strict):
     number: Serial
-    """higher in each later letter, so that a board cannot replay an old one"""
+    """The number is higher in each later letter, so that a board cannot replay an old one"""
     start: Serial = 0
-    """different for each start of the owner's peer"""
+    """A number that is different for each start of the owner's peer"""
     run_id: RunId = GROUP_ID
     invitation: Annotated[str, Field(max_length=MAX_WORD_LENGTH)] = ""
-    """to that run, as one word; empty if there is no current run"""
+    """The invitation to that run as one word, or an empty string if there is no current run"""
     boards: Annotated[list[Maddr], Field(max_length=8)] = []
-    """where to ask from now on"""
+    """Where to ask from now on"""
     refusal: Annotated[str, Field(max_length=300)] = ""
-    """why the recipient is not a member"""
+    """Why the recipient is not a member"""
     ticket_digest: str = ""
-    """of the card that was refused, since its sender may have a better ticket by now"""
+    """The ticket's digest of the card that was refused, since its sender may have a better ticket by now"""
 
 
 def ticket_digest(ticket: str) -> str:

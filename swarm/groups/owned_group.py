@@ -25,11 +25,11 @@ REMOVED_FROM_GROUP = "its owner has removed you from the group"
 
 class GroupRoster(Strict):
     cards: dict[PeerIdText, Card] = {}
-    """of everyone who was ever admitted"""
+    """The cards of everyone who was ever admitted"""
     number: Serial = 0
-    """of the newest letters"""
+    """The number of the newest letters"""
     run_id: str = ""
-    """that they name; empty if that is unknown"""
+    """The run that they name, or an empty string if that is unknown"""
 
     def with_new_letters(self, run_id: str) -> GroupRoster:
         return self.model_copy(update={"number": max(self.number + 1, time.time_ns() // 10**6), "run_id": run_id})

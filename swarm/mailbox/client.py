@@ -36,9 +36,9 @@ class OpenedBox:
     generation: int
     """0: the box is empty"""
     index: bytes
-    """empty if the caller has this generation already"""
+    """The index, which is empty if the caller has this generation already"""
     members: dict[str, str]
-    """other members that are online -> their addresses through the rendezvous peer"""
+    """The addresses of the other members that are online, through the rendezvous peer"""
 
 
 class MailboxClient:
@@ -46,13 +46,13 @@ class MailboxClient:
         self._rendezvous, self._membership = rendezvous, membership
         self._link: Link | None = None
         self._told: tuple[Link | None, dict[str, str]] | None = None
-        """the uses of invitations that the box has from this peer, and the link that they were sent on"""
+        """The uses of invitations that the box has from this peer, and the link that they were sent on"""
         self.host = ""
-        """of the mailbox that was found last; empty if none was"""
+        """The host of the mailbox that was found last, or an empty string if none was"""
         self.refusal = ""
-        """why the mailbox has not admitted this peer at the last `open`"""
+        """Why the mailbox has not admitted this peer at the last `open`"""
         self.awaits_owner = False
-        """whether the box is from an earlier release, and admits new people only after `tell_uses`"""
+        """Whether the box is from an earlier release, and admits new people only after `tell_uses`"""
 
     async def find(self) -> bool:
         """Whether a rendezvous peer has a mailbox. Of several, all members choose the one with the lowest id. Raises

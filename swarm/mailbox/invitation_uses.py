@@ -23,9 +23,9 @@ _BY_OWNER, _BY_MEMBER = -1, 0
 class InvitationUses(BaseModel):
     has_owner_told: bool = False
     unrecorded_until: int = 0
-    """the last time at which the box was used without this record, if ever"""
+    """The last time at which the box was used without this record, if ever"""
     places: dict[str, dict[str, int]] = {}
-    """invitation -> holder -> a time, or a lower number for one who comes first"""
+    """For each invitation and holder, a time, or a lower number for one who comes first"""
 
     @classmethod
     def load(cls, content: bytes, last_use: float) -> InvitationUses:

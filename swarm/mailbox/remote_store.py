@@ -67,7 +67,7 @@ class RemoteFiles:
         self.client = client
         self.cipher = cipher
         self.generation = 0
-        """Of the index that was read last"""
+        """The generation of the index that was read last"""
 
     async def read(self, file: SealedFile, patience: Patience) -> bytes:
         content = bytearray(file.size)

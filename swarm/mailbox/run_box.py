@@ -29,11 +29,11 @@ class RunBox(RemoteFiles):
         self._members = members
         self._index = b""
         self.snapshot: RunSnapshot | None = None
-        """None if the box is empty, or if its content is not valid"""
+        """The content of the box, or None if it is empty or not valid"""
         self.rejection = ""
-        """why its content is not valid"""
+        """Why its content is not valid"""
         self.members: dict[str, str] = {}
-        """see `OpenedBox`"""
+        """The value of `OpenedBox.members`"""
 
     async def refresh(self) -> None:
         opened = await self.client.open(self.generation)

@@ -51,7 +51,7 @@ from swarm.units import format_bytes, format_count, printable
 
 MAILBOX_POLL_S = 10.0
 DEPOSIT_S, DEPOSIT_TIME_SHARE = 60.0, 0.1
-"""the shortest interval between two deposits of a run, and the largest share of the time that a peer uploads"""
+"""The shortest interval between two deposits of a run, and the largest share of the time that a peer uploads"""
 COMMIT_TRIES = 3
 BASE_RETRY_S = 600.0
 MAILBOX_TOPIC, BASE_TOPIC = "mailbox", "mailbox base"
@@ -73,15 +73,15 @@ class RunMailbox:
         self._cleaner: ChunkCleaner | None = None
         self._busy = asyncio.Lock()
         self.problem = ""
-        """the warning that is active"""
+        """The warning that is active"""
         self._changed_at, self._interval_s = -math.inf, DEPOSIT_S
-        """when the box was last seen to change"""
+        """When the box was last seen to change"""
         self._offered: StateProgress | None = None
-        """of the snapshot that this peer has had the chance to collect"""
+        """The progress of the snapshot that this peer has had the chance to collect"""
         self._has_missed_state = False
-        """the download at the start has failed, so the warning stays"""
+        """Whether the download at the start has failed, so the warning stays"""
         self._damaged: dict[str, SealedFile] | None = None
-        """the files of a model in the box that was rejected"""
+        """The files of a model in the box that was rejected"""
         self._base_retry_at = -math.inf
         self._is_found = store.mailbox_found.exists()
         self.is_reachable = False

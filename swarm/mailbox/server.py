@@ -35,7 +35,7 @@ from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import PeerIdText, Strict, parse
 
 MAILBOX_HINT = "mailbox"
-"""in the greeting of a peer that has one; other rendezvous peers are sent no tickets"""
+"""This hint is in the greeting of a peer that has a mailbox. Other rendezvous peers are sent no tickets"""
 BOX_CALLS, PIECE_CALLS = CallRate(2.0, burst=30), CallRate(200.0, burst=200)
 MAX_LISTED_MEMBERS = 16
 MAX_USES_BYTES = 120 * MAX_MET
@@ -50,12 +50,12 @@ log = logging.getLogger(__name__)
 class _OpenRequest(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     generation: BoxGeneration
-    """whose index the caller has"""
+    """The generation whose index the caller has"""
 
 
 class Uses(Strict):
     invitations: Annotated[dict[PeerIdText, PeerIdText], Field(max_length=MAX_MET)]
-    """by the peers that have used them"""
+    """The invitations, by the peers that have used them"""
 
 
 class _Read(Strict):
@@ -80,7 +80,7 @@ class MailboxServer:
     def __init__(self, endpoint: Endpoint, store: MailboxStore, *, owners: Collection[str] = ()) -> None:
         self._endpoint, self._store, self._owners = endpoint, store, owners
         self._opened: dict[str, Ticket] = {}
-        """linked peer -> the ticket with which it was admitted to a box"""
+        """The ticket with which each linked peer was admitted to a box"""
         self._disk, self._admission = asyncio.Lock(), asyncio.Lock()
         self._background = BackgroundTasks()
         commit_bytes = MAX_PIECES * PIECE_ID_BYTES + MAX_INDEX_BYTES

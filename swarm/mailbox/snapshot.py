@@ -27,11 +27,11 @@ MAX_SNAPSHOT_FILES = 10_000
 
 class RunSnapshot(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
-    """of the member who has signed it"""
+    """The ticket of the member who has signed it"""
     config: Annotated[str, Field(max_length=MAX_RUN_CONFIG_BYTES)]
     amendment: Amendment | None = None
     is_withdrawn: bool = False
-    """the owner has deleted the run, so members deposit nothing more"""
+    """Whether the owner has deleted the run, so members deposit nothing more"""
     progress: StateProgress
     files: Annotated[dict[SnapshotFileName, SealedFile], Field(max_length=MAX_SNAPSHOT_FILES)]
 

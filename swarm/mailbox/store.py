@@ -30,11 +30,11 @@ MAX_PIECES = 50_000
 MAX_INDEX_BYTES = 4 * 2**20
 MAX_BOXES = 1000
 BLOCK_BYTES = 4096
-"""the least that a file counts towards the quota, so that tiny files cannot fill the disk"""
+"""The least that a file counts towards the quota, so that tiny files cannot fill the disk"""
 UNUSED_S = 30 * 86_400
-"""a box that no member has opened for this long is deleted"""
+"""A box that no member has opened for this long is deleted"""
 IDLE_S = 86_400
-"""after this time it may make room for another run of its owner"""
+"""After this time, a box may make room for another run of its owner"""
 _HEAD = struct.Struct("!QI")
 
 
@@ -49,7 +49,7 @@ def split_piece_ids(packed: bytes) -> list[str]:
 @dataclass(frozen=True)
 class BoxHead:
     generation: int = 0
-    """different after each change; 0: the box is empty"""
+    """A number that is different after each change, or 0 if the box is empty"""
     pieces: frozenset[str] = frozenset()
     index: bytes = b""
 
@@ -58,9 +58,9 @@ class BoxHead:
 class _Box:
     num_bytes: int = 0
     uploads: dict[str, set[str]] = field(default_factory=dict)
-    """peer id -> the pieces of its running upload"""
+    """The pieces of each peer's running upload"""
     unused_bytes: int = 0
-    """of the pieces of interrupted uploads"""
+    """The bytes of the pieces of interrupted uploads"""
     interrupted_at: float = 0.0
 
 
@@ -134,7 +134,7 @@ class MailboxStore:
             raise PeerRefused("that piece has been replaced") from None
 
     def claim(self, name: str, peer_id: str, pieces: Sequence[str]) -> list[bool]:
-        """Which of these pieces the box has. They become part of this peer's upload."""
+        """Return which of these pieces the box has. They become part of this peer's upload."""
         found = [(self._folder / name / "pieces" / piece).exists() for piece in pieces]
         if any(found):
             self._boxes[name].uploads.setdefault(peer_id, set()).update(itertools.compress(pieces, found))

@@ -24,7 +24,7 @@ class TextChanges(NamedTuple):
     outdated: set[str]
     """originals that the box must not keep"""
     has_all: bool
-    """whether this peer has every chunk of the box, and so has found all those"""
+    """Whether this peer has every chunk of the box, and so has found all those"""
 
 
 def text_changes(folder: Path, cleaner: ChunkCleaner, snapshot: RunSnapshot | None) -> TextChanges:

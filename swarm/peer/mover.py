@@ -55,7 +55,7 @@ DROP_VERDICTS_S = 10.0
 REMOVE_S = 20.0
 """Timeout for the round that contributes that fragment's drift"""
 FIRST_LOAD_S = 30.0
-"""assumed time to load a fragment, before this peer has loaded one"""
+"""The assumed time to load a fragment, before this peer has loaded one"""
 
 log = logging.getLogger(__name__)
 
@@ -71,9 +71,9 @@ class MoverContext:
     trainer: Trainer
     directory: PeerDirectory
     load_stream: Callable[[], Awaitable[TextStream]]
-    """opens the text, when the peer begins to serve the first fragment"""
+    """Opens the text when the peer begins to serve the first fragment"""
     fetch_base: Callable[[Iterable[int]], Awaitable[None]]
-    """gets the frozen base of fragments from other peers, where this machine has no other source"""
+    """Gets the frozen base of fragments from other peers, where this machine has no other source"""
     emit: Callable[[Event], None]
     blocks: Blocks
 

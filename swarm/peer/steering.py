@@ -28,17 +28,17 @@ STEERING_FILE = "steering.json"
 NO_LIMIT = "off"
 SENSORS_EVERY_S = 15.0
 COOL_DOWN_S = 300.0
-"""duration of a pause for heat or for another program, so that the peer does not leave and join constantly"""
+"""The duration of a pause for heat or for another program, so that the peer does not leave and join constantly"""
 
 type LimitChanges = dict[str, dict[str, Any]]
-"""option -> the value with which the peer was started, and the one that replaces it"""
+"""For each option, the value with which the peer was started, and the one that replaces it"""
 
 
 @dataclasses.dataclass(frozen=True)
 class PauseRequest:
     why: str
     until: float | None = None
-    """seconds since 1970; None: until it is resumed"""
+    """The end in seconds since 1970, or None if the pause lasts until the peer is resumed"""
 
 
 class Steering:
@@ -46,7 +46,7 @@ class Steering:
 
     def __init__(self, config: PeerConfig, home: Path, *, clock: Callable[[], float] = time.time) -> None:
         self.config = self._started_with = config
-        """the peer's config with the current limits"""
+        """The peer's config with the current limits"""
         self._file, self._clock, self._lock = home / STEERING_FILE, clock, threading.RLock()
         self._home_option = home_option(Home.open(home, exclusive=False))
         self._pause: PauseRequest | None = None

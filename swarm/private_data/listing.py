@@ -18,7 +18,7 @@ class TextPeer(NamedTuple):
     peer_id: str
     name: str
     key: str = ""
-    """Of the text that it has declared; empty if there is none"""
+    """The key of the text that it has declared, or an empty string if there is none"""
 
     @classmethod
     def of(cls, peer_id: str, status: Status) -> TextPeer:

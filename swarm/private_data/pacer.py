@@ -26,7 +26,7 @@ class TextPacer:
     def __init__(self, run: RunConfig) -> None:
         self._run, self._lock = run, threading.RLock()
         self.own: DeclaredText | None = None
-        """None if this peer has no text of its own, or has not opened it"""
+        """This peer's own text, or None if it has none or has not opened it"""
         self._is_reader = True
         self._shares: dict[str, float] = {}
         self._clock = 0.0

@@ -21,7 +21,7 @@ class PauseBook:
         self._file = store.pauses
         self._lock = threading.RLock()
         self.pauses = (self._file.read(TextPresence.model_validate_json) or TextPresence()).pauses
-        """By peer id. The dict is replaced, never changed"""
+        """The pauses by peer id. The dict is replaced, never changed"""
 
     def announce(self, peer: TextPeer, until: float) -> None:
         """Record the end of this peer's own pause in seconds since 1970: infinite if it is unknown, and 0 if the peer

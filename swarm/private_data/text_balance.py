@@ -161,7 +161,7 @@ class TextBalance:
             self._book.merge(status.presence.pauses)
 
     async def _on_pauses(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        """From a peer whose pause has begun or changed while it was not in the swarm."""
+        """Take in the notice of a peer whose pause has begun or changed while it was not in the swarm."""
         self._book.merge(records.parse(TextPresence, header).pauses)
         return {}, b""
 

@@ -22,19 +22,19 @@ from swarm.data.sources.held_out_split import content_key, split_document
 from swarm.errors import ConfigError
 
 MIN_LINE_CHARS = 30
-"""shorter lines occur in unrelated texts by chance"""
+"""Shorter lines occur in unrelated texts by chance"""
 
 
 @dataclass
 class NewText:
     text: SharedSource | None = None
-    """None: nothing is new"""
+    """The new text, or None if nothing is new"""
     files: list[Shard] = field(default_factory=list)
-    """those that gave new samples"""
+    """Those that gave new samples"""
     known_files: int = 0
     known_samples: int = 0
     held_out_lines: int = 0
-    """rows whose prompt is held out, and lines of plain text that only the held-out text has"""
+    """The number of rows whose prompt is held out, and lines of plain text that only the held-out text has"""
 
 
 def write_new_text(

@@ -61,7 +61,7 @@ class _Verdict(BaseModel):
 
 class _Files(NamedTuple):
     stamps: set[str]
-    """Of those that exist"""
+    """The stamps of the files that exist"""
     is_some_gone: bool
     is_untouched: bool
     sources: list[SourceConfig]

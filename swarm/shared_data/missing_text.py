@@ -25,7 +25,7 @@ class Missing(NamedTuple):
     passages: set[str]
     """Rows, lines and sentences"""
     share: float
-    """Of all that were compared"""
+    """Their share of all that were compared"""
 
 
 class PresentText:

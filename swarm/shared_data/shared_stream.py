@@ -32,10 +32,11 @@ from swarm.data.stream.split_reader import ChunkRows, SplitReader, part_name
 from swarm.data.text.special_tokens import SpecialTokens
 
 FEWEST_OWN_PASSES, MOST_OWN_PASSES = 1.0, 4.0
-"""over a peer's own text. A model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
+"""The passes over a peer's own text. A model learns hardly anything new from more than four
+(https://arxiv.org/abs/2305.16264)"""
 
 _OTHER_SOURCES = ""
-"""stands for all sources that are not shared; no source has this name"""
+"""This name stands for all sources that are not shared. No source has it"""
 
 
 class TextRows:
@@ -104,7 +105,7 @@ class SharedStream:
         """Whether the next rows are from `own`. None leaves that to this stream."""
         self._closed = threading.Event()
         self._lock = threading.Lock()
-        """guards the counters, and is never held while rows are made"""
+        """This lock guards the counters, and is never held while rows are made"""
         self._recent: deque[tuple[float, int]] = deque()
         """(time, rows) of the batches of the last `ROW_CLAIM_S`, and of the last one in any case"""
         self._restart({}, {}, {}, {})
@@ -188,9 +189,10 @@ class SharedStream:
         self._readers, self._own_readers = readers(self._shared, shared), readers(self._own, own)
         self._additions, self._saved_read = TextAdditions(), shared
         self._owed_rows: dict[str, float] = {}
-        """by the key of a part: how far it is behind its share of the source"""
+        """How far each part is behind its share of the source, by its key"""
         self._tokens, self._own_rows = Counter(tokens), Counter(own_rows)
-        """by "PHASE/SOURCE": tokens without padding that were drawn, and rows of the peer's own text among them"""
+        """The tokens without padding that were drawn, and the rows of the peer's own text among them, by
+        "PHASE/SOURCE"."""
         self._own_budgets: dict[str, float] = {}
         self._last_was_own: dict[str, bool] = {}
 
@@ -207,7 +209,7 @@ class SharedStream:
             reader.split.learn({peer_id: reports.get(key, ReadingReport()) for peer_id, reports in others.items()})
 
     def _next_row(self, phase: int, swarm_tokens: int) -> PackedRow:
-        """From the source that is furthest behind its share of the tokens."""
+        """Take a row from the source that is furthest behind its share of the tokens."""
         shares: dict[str, float] = {}
         for name, share in self._phases[phase].mixture.items():
             key = _key(phase, name if _key(phase, name) in self._readers else _OTHER_SOURCES)

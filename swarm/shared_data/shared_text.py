@@ -228,7 +228,7 @@ class SharedText(TextSource):
             return is_withheld
 
     async def _watch_files(self) -> None:
-        """Also without requests, since other members send the text until they hear of a deletion."""
+        """Watch the files even without requests, since other members send the text until they hear of a deletion."""
         while True:
             await self._check_withheld()
             await asyncio.sleep(WATCH_S)
@@ -244,7 +244,7 @@ class SharedText(TextSource):
         return store
 
     async def _wait_for_first_chunks(self, store: ChunkStore) -> None:
-        """Until the held-out text and one chunk of each source are here. Raises JoinError and DiskFull."""
+        """Wait until the held-out text and one chunk of each source are here. Raises JoinError and DiskFull."""
         assert self._fetching is not None
         sources = store.manifest.sources
         for name, source in sources.items():

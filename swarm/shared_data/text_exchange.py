@@ -45,9 +45,9 @@ FEWEST_AT_ONCE, MOST_AT_ONCE, QUICK_FETCH_S = 2, 8, 0.5
 """Requests under way. The larger number fills a line of 100 Mbit/s and 80 ms. It is used only while answers are quick,
 so that on a slow line a round's messages do not wait long behind chunks"""
 MAX_HELD_BYTES = 2**16
-"""more bits than two lists of `MAX_MANIFEST_BYTES` have chunks"""
+"""More bits than two lists of `MAX_MANIFEST_BYTES` have chunks"""
 TEXT_CALL_S, SLOWEST_BYTES_PER_S = 30.0, 10_000
-"""the deadline of a request is the first, and the time that its answer takes at the second"""
+"""The deadline of a request is the first, and the time that its answer takes at the second"""
 OFFER_S, FETCH_POLL_S = 2.0, 0.2
 """Interval between asking a peer for its chunks, and between checks for chunks to fetch"""
 WITHHELD = "the owner has deleted rows of the text, and has yet to choose between a new run and the original text"
@@ -108,10 +108,10 @@ class _ChunkOffer:
     count: int
     """Number of chunks that its status reported"""
     added: str
-    """digest of the additions that were asked about"""
+    """The digest of the additions that were asked about"""
     held: set[str]
     order: list[TextChunk]
-    """random, so that peers that are still fetching have different chunks to give each other"""
+    """The order is random, so that peers that are still fetching have different chunks to give each other"""
 
 
 class TextFetcher:
@@ -122,15 +122,15 @@ class TextFetcher:
         """Chunks are fetched in advance until the store has this size. Those that training needs are fetched in any
         case, and then others are deleted"""
         self.fetched_at = time.monotonic()
-        """when the last chunk arrived"""
+        """When the last chunk arrived"""
         self.problem = ""
-        """why the last request has failed"""
+        """Why the last request has failed"""
         self._network = network
         self._bus = bus
         self._cleaner = cleaner
         self._offers: dict[str, _ChunkOffer] = {}
         self._ask_again_at: dict[str, float] = {}
-        """by peer id; infinite for a peer that has sent something wrong"""
+        """When each peer is asked again. That is never for a peer that has sent something wrong"""
         self._under_way: set[TextChunk] = set()
         self._is_quick = False
 

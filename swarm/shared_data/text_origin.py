@@ -27,7 +27,7 @@ from swarm.units import format_bytes, printable
 
 MAX_SHARED_SHOWN = 8
 SLOW_TEXT_BYTES = 20_000_000
-"""more than this takes seconds to prepare"""
+"""More than this takes seconds to prepare"""
 
 
 def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Callable[[Event], None]) -> RunConfig:
@@ -73,7 +73,7 @@ def shared_files_with(store: RunStore, names: Sequence[str]) -> bytes:
 
 
 def sharing_checks(run: RunConfig, run_store: RunStore) -> Iterator[Check]:
-    """Which files leave this machine, and who can read them."""
+    """Report which files leave this machine, and who can read them."""
     store = ChunkStore.open(text_folder(run_store, run), run.text_digest) if is_text_origin(run_store) else None
     if store is None:
         return

@@ -26,7 +26,7 @@ from swarm.store.objects import digest_in
 from swarm.units import format_bytes
 
 DISK_RESERVE_BYTES = 5_000_000_000
-"""free space that the cache leaves, since checkpoints matter more"""
+"""The free space that the cache leaves, since checkpoints matter more"""
 
 
 class BaseCache:

@@ -31,9 +31,9 @@ from swarm.train.base_cache import BaseCache, source_key
 from swarm.train.memory.base_placement import stream_layers, streamed_names
 
 SOURCE_VALUES_AT_ONCE = 2**27
-"""weights that are read from the source together, unless one block has more"""
+"""The number of weights that are read from the source together, unless one block has more"""
 MIN_CACHED_WEIGHTS = 2**24
-"""a smaller model is quantized within a fraction of a second"""
+"""A smaller model is quantized within a fraction of a second"""
 
 Tensors = dict[str, torch.Tensor]
 

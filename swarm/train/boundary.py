@@ -22,11 +22,12 @@ class Boundary:
         self._queue: deque[tuple[Callable[[], Any], concurrent.futures.Future[Any]]] = deque()
         self._changed = threading.Condition()
         self._running = threading.RLock()
-        """held while a function runs; not the same lock as `_changed`, so that adding a function never waits"""
+        """This lock is held while a function runs. It is not the same lock as `_changed`, so that adding a function
+        never waits"""
         self._training = False
 
     def __call__[T](self, function: Callable[[], T]) -> Awaitable[T]:
-        """From the event loop: run `function` at the next boundary. Await the result."""
+        """Run `function` at the next boundary. Call it from the event loop, and await the result."""
         return asyncio.wrap_future(self.submit(function))
 
     def submit[T](self, function: Callable[[], T]) -> concurrent.futures.Future[T]:

@@ -28,7 +28,7 @@ from swarm.train.step.held_fragment import trained_parameters
 class FragmentTensors:
     spec: FragmentSpec
     tensors: dict[str, torch.Tensor]
-    """parameters and buffers, by name in the whole model"""
+    """The parameters and buffers, by name in the whole model"""
 
     @property
     def parameters(self) -> dict[str, torch.nn.Parameter]:
@@ -41,9 +41,9 @@ class InitialFragment:
 
     layout: FragmentLayout
     state: GlobalState
-    """at version 0"""
+    """The state at version 0"""
     is_run_start: bool
-    """the weights are those that the run config names as the start"""
+    """Whether the weights are those that the run config names as the start"""
 
 
 def build_fragment(

@@ -45,7 +45,7 @@ class HeldModel:
 
     model: CausalModel
     stage: Stage
-    """the modules of `model` that this peer holds, as the pipeline uses them"""
+    """The modules of `model` that this peer holds, as the pipeline uses them"""
     all_fragments: tuple[FragmentSpec, ...]
     """Every fragment of the run"""
     fragments: tuple[FragmentSpec, ...]

@@ -19,13 +19,13 @@ class TrainingMeter:
     def __init__(self) -> None:
         self._tokens = 0
         self.error: BaseException | None = None
-        """what ended the training, if an error did"""
+        """What ended the training, if an error did"""
         self.scoring: Activity | None = None
-        """the status during a long measurement of the model"""
+        """The status during a long measurement of the model"""
         self.is_computing = False
-        """whether a step is under way; one that has grown or is compiled takes far longer than the last one"""
+        """Whether a step is under way; one that has grown or is compiled takes far longer than the last one"""
         self.may_compile = False
-        """whether the training thread may call `torch.compile`"""
+        """Whether the training thread may call `torch.compile`"""
         self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
         self._num_losses = 0
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])

@@ -261,8 +261,8 @@ class Trainer(TrainingMeter, LossListener):
         return self._averager.total_tokens() - self._averager.swarm_tokens() if self._left_at is None else 0
 
     def _wait_for_round(self) -> None:
-        """In a `sync` run the next step starts from the weights that this one leads to. If the round does not finish
-        within `max_round_s`, training continues, and the gradient goes into a later round."""
+        """Wait for the round, since the next step of a `sync` run starts from the weights that this one leads to. If
+        the round does not finish within `max_round_s`, training continues, and the gradient goes into a later round."""
         deadline = time.monotonic() + self._run.averaging.max_round_s
         while any(self._averager.pending()) and not self._stop.is_set() and time.monotonic() < deadline:
             self._idle(SYNC_POLL_S)

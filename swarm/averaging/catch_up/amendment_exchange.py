@@ -29,7 +29,7 @@ FETCH_AGAIN_S = 3.0
 ASKED_AT_START = 3
 MAX_STATE_DONORS = 8
 SERVED_VERSIONS = 8
-"""after a rollback its state is served for this many versions, to peers that apply the commit late"""
+"""After a rollback, its state is served for this many versions, to peers that apply the commit late"""
 
 log = logging.getLogger(__name__)
 
@@ -44,9 +44,9 @@ class AmendmentExchange:
         self._holdings = holdings
         self._is_amendable = context.run.access is not None
         self._told: dict[str, int] = {}
-        """living peer -> number of the amendment that it has, or that is on its way there"""
+        """For each living peer, the number of the amendment that it has, or that is on its way there"""
         self._fetch_at: dict[int, float] = {}
-        """fragment -> when its earlier state is asked for again"""
+        """When the earlier state of each fragment is asked for again"""
         self._known.download_with(self)
         if self._is_amendable:
             context.endpoint.register_handler("amendment", self._on_amendment, rate=AMENDMENT_CALLS)

@@ -13,7 +13,7 @@ from swarm.errors import NetworkError, PeerGone
 from swarm.network.wire import records
 
 WITNESSES = 3
-"""peers that are asked for the same table, so that one of them alone cannot change it"""
+"""Peers that are asked for the same table, so that one of them alone cannot change it"""
 ASK_AGAIN_S = 30.0
 
 

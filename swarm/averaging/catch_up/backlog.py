@@ -28,7 +28,7 @@ from swarm.units import format_bytes, format_time_left
 WINDOW_S = 600.0
 """It covers rounds and the pauses between them"""
 LONGEST_PAUSE_S = 60.0
-"""Between two attempts of the same transfer"""
+"""The longest pause between two attempts of the same transfer"""
 DONOR_SHARE = 0.25
 """A peer that receives less than this share of its fastest donor's uplink is probably limited by its own line"""
 ADVICE = {
@@ -99,12 +99,12 @@ class Lag:
 
     shape: StateShape
     applier: CommitApplier | None
-    """None if this peer only copies the fragment"""
+    """The fragment's applier, or None if this peer only copies the fragment"""
     began_at: float
     is_long: bool = False
     is_behind: bool = False
     tip: Tip | None = None
-    """of the state that is downloaded"""
+    """The tip of the state that is downloaded"""
     state_bytes: int = 0
     result_bytes: int = 0
     num_users: int = 0
@@ -119,7 +119,7 @@ class Backlog:
         self._context = context
         self._holdings = holdings
         self._lags: dict[tuple[int, bool], Lag] = {}
-        """By the fragment, and whether it is held"""
+        """The lags, by the fragment, and whether it is held"""
         self._outlook = Outlook(context)
         self._reporting: asyncio.Task[None] | None = None
         self.is_joining = False

@@ -18,7 +18,7 @@ from swarm.host.system import shell_word
 from swarm.network.wire.records import Tip
 
 APART_S = 60.0
-"""a longer history is reported once it has been refused for this long; shorter disagreements resolve themselves"""
+"""A longer history is reported once it has been refused for this long; shorter disagreements resolve themselves"""
 
 KeepHistory = Callable[[Sequence[GlobalState], int], Path]
 """(states of all fragments held, tokens that the other history lacks) -> where they were written. Raises HomeError"""
@@ -45,9 +45,9 @@ class Departures:
         self.keep = keep
         self._lock = asyncio.Lock()
         self._kept: dict[int, tuple[int, str]] = {}
-        """fragment -> (version, digest) in the copy that was written last"""
+        """The version and the digest of each fragment in the copy that was written last"""
         self._refused_since: dict[int, tuple[float, float]] = {}
-        """fragment -> when a longer history was first and last refused"""
+        """For each fragment, when a longer history was first and last refused"""
         self._has_reported_refusal = False
 
     async def before_leaving(self, applier: CommitApplier, new: GlobalState, found: Reconciliation) -> None:

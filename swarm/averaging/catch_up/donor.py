@@ -22,7 +22,7 @@ MAX_USERS = 64
 IDLE_S = 30.0
 """A snapshot without requests for this long makes room for another, and is dropped if its download has never begun"""
 RESUME_S = 1800.0
-"""how long an interrupted download can be resumed"""
+"""How long an interrupted download can be resumed"""
 
 
 @dataclass
@@ -36,7 +36,7 @@ class _ServedState:
 
     @property
     def name(self) -> str:
-        """Of the holder of its lease."""
+        """The name of the holder of its lease."""
         return f"{SNAPSHOT}{self.state.fragment}-{self.state.digest[:8]}"
 
     @property
@@ -61,7 +61,7 @@ class Donor:
         self._computing = asyncio.Lock()
         self._opening = asyncio.Lock()
         self._delete_at: dict[str, float] = {}
-        """For leases without a snapshot"""
+        """When each lease without a snapshot is deleted"""
 
     def resume(self, fragment: int) -> None:
         """Keep the files of an earlier process for as long as their downloads may be resumed."""

@@ -36,7 +36,7 @@ from swarm.store.transfer import OnProgress
 MAX_VERSION = 2**40
 CHUNK_S = 30.0
 CREDIT_S = (5.0, 25.0)
-"""deadlines of two attempts: a state that arrives without its credit table loses the older entries for good"""
+"""The deadlines of two attempts. A state that arrives without its credit table loses the older entries for good"""
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ class Offer(NamedTuple):
     snapshot: Tip | None
     """An earlier state that the donor keeps, if it has no room to keep this one"""
     header: dict[str, Any]
-    """As the donor has sent it"""
+    """The header as the donor has sent it"""
 
 
 class StateGone(StateError):

@@ -11,21 +11,21 @@ from swarm.config import MAX_FRAGMENTS
 from swarm.network.wire.records import Digest, Strict
 
 NOTICE_S = 3.0
-"""interval between a latecomer's notices"""
+"""The interval between a latecomer's notices"""
 NOTICE_VALID_S = 10.0
 SLOWEST_CHUNK_S = 15.0
 """A transfer advances if it moves the bytes of a chunk in this time, which is 17 kB/s"""
 MAX_SILENCE_S = 120.0
-"""the longest pause after a large answer"""
+"""The longest pause after a large answer"""
 SERVED_ROUNDS = 4
 """Between two rounds, a lone peer serves this many times their results"""
 
 
 class CatchUpNotice(Strict):
     fragments: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)]
-    """in which the sender is behind"""
+    """The fragments in which the sender is behind"""
     digests: Annotated[list[Digest | None], Field(max_length=MAX_FRAGMENTS)]
-    """of the state that it downloads of each"""
+    """The digest of the state that it downloads of each"""
 
 
 class Latecomers:

@@ -26,7 +26,7 @@ from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 
 UNANSWERED_RETRY_S, ABSENT_RETRY_S = 120.0, 45.0
-"""how long to ask again: living peers that do not answer, and peers that are silent altogether, which may be dead"""
+"""How long to ask again: living peers that do not answer, and peers that are silent altogether, which may be dead"""
 
 
 async def reconcile_with(

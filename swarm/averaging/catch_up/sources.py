@@ -24,11 +24,11 @@ class Sources:
         self.has_strangers = not context.run.is_private
         """False if all peers were invited, and are therefore believed"""
         self.attested_by_one = False
-        """a state was taken that only one peer attests, because there was no other to ask"""
+        """Whether a state was taken that only one peer attests, because there was no other to ask"""
         self.failed: Counter[str] = Counter()
-        """how often each peer has failed as a source since the last complete download"""
+        """How often each peer has failed as a source since the last complete download"""
         self._listens_until: float | None = None
-        """when strangers may be believed; None: there was no need yet"""
+        """When strangers may be believed, or None if there was no need yet"""
 
     def lacks_trusted_holder(self, state: GlobalState) -> bool:
         """Whether others have trained the fragment, but all peers that could tell this newcomer so are gone."""
@@ -83,7 +83,8 @@ class Sources:
         return self.has_strangers and bool(self.tips(index)) and not self.usual_tips(index)
 
     def _depends_on_strangers(self, index: int, tips: dict[str, Tip]) -> bool:
-        """Only peers that this one does not know hold the fragment, and it has no history to hold them against."""
+        """Whether only peers that this one does not know hold the fragment, and it has no history to hold them
+        against."""
         has_history = any(
             applier.fragment == index and applier.ledger.state.version for applier in self._holdings.appliers()
         )

@@ -32,7 +32,7 @@ from swarm.network.wire.records import Tip
 from swarm.store.transfer import OnProgress, Patience
 
 SWITCHING_S = 5.0
-"""a failed attempt to compare histories counts as under way for this long: the next attempt comes before"""
+"""A failed attempt to compare histories counts as under way for this long: the next attempt comes before"""
 
 log = logging.getLogger(__name__)
 
@@ -53,23 +53,25 @@ class Synchronizer:
         self.backlog = Backlog(context, holdings)
         self.replayer = Replayer(self.backlog)
         self._doubted_at: dict[int, float] = {}
-        """fragment -> when a comparison with a contributor's history last failed because a peer did not answer"""
+        """For each fragment, when a comparison with a contributor's history last failed because a peer did not
+        answer"""
         self._moving: defaultdict[int, list[set[str]]] = defaultdict(list)
-        """fragment -> for each download of a preferred history, the peers that attest it"""
+        """For each fragment and each download of a preferred history, the peers that attest it"""
         self._joining: set[int] = set()
-        """fragments that `sync_fragment` has yet to bring level"""
+        """The fragments that `sync_fragment` has yet to bring level"""
         self.unsaved: dict[int, int] = {}
-        """fragment -> version of a finished download, whose file stays until a checkpoint replaces it"""
+        """The version of each fragment's finished download, whose file stays until a checkpoint replaces it"""
         self._unrepaired: dict[int, str] = {}
-        """fragment -> digest of a damaged state whose repair has failed"""
+        """The digest of each fragment's damaged state whose repair has failed"""
         self._download_slot = asyncio.Lock()
         self._opening = asyncio.Lock()
-        """for the targets of rollbacks. A commit must not wait for `_loading`, whose holder may wait for that commit"""
+        """The lock for the targets of rollbacks. A commit must not wait for `_loading`, whose holder may wait for that
+        commit"""
         self._loading = asyncio.Semaphore(context.retention.max_rounds)
-        """limits the downloaded states that are in memory besides those that they replace"""
+        """Limits the downloaded states that are in memory besides those that they replace"""
         self._unanswered: dict[int, tuple[str, float, float]] = {}
-        """fragment -> (digest of this peer's version, when a comparison with a better history first and last failed
-        because a peer did not answer)"""
+        """For each fragment, the digest of this peer's version, and when a comparison with a better history first and
+        last failed because a peer did not answer"""
 
     async def sync_fragment(self, applier: CommitApplier) -> bool:
         """Catch up in one fragment if others have more tokens of it, or if this peer's start is not the run's. False:

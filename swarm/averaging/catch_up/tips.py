@@ -19,9 +19,9 @@ from swarm.errors import NetworkError
 from swarm.network.wire.records import Status, Tip
 
 ATTEST_S = 10.0
-"""after this time a tip is taken that only one of several holders knows"""
+"""After this time, a tip is taken that only one of several holders knows"""
 ASK_S = 5.0
-"""deadline of one request"""
+"""The deadline of one request"""
 TIP_RETRY_S = 0.3
 MAX_TIP_QUERIES = 8
 
@@ -30,9 +30,9 @@ MAX_TIP_QUERIES = 8
 class AttestedTip:
     tip: Tip
     peers: list[str]
-    """peers that know the tip; the ones that named it come first"""
+    """Peers that know the tip; the ones that named it come first"""
     num_holders: int
-    """peers that could have attested it"""
+    """Peers that could have attested it"""
 
 
 def rank_tips(tips: Iterable[Tip]) -> list[Tip]:
@@ -78,8 +78,9 @@ async def choose_tip(
 async def peers_with_tip(
     endpoint: Messenger, peers: Iterable[str], *, fragment: int, tip: Tip, keep: bool = False
 ) -> list[str]:
-    """Which of these peers have the tip in their history. The first `MAX_TIP_QUERIES` peers are asked, and one that
-    does not answer does not count. `keep`: asks them to keep this version, since it is about to be downloaded."""
+    """Return those of the peers that have the tip in their history. The first `MAX_TIP_QUERIES` peers are asked, and
+    one that does not answer does not count. `keep` asks them to keep this version, since it is about to be
+    downloaded."""
 
     async def knows(peer_id: str) -> bool:
         header = {"fragment": fragment, "version": tip.version, "digest": tip.digest, "keep": keep}

@@ -26,7 +26,7 @@ class KnownAmendments:
         self._run = run
         self.newest: Amendment | None = None
         self.earlier_states: dict[int, GlobalState] = {}
-        """fragment -> the state to which a rollback returns; this peer serves it to others"""
+        """The state of each fragment to which a rollback returns. This peer serves it to others"""
         self._downloader: StateDownloader | None = None
         self._fetching = defaultdict[int, asyncio.Lock](asyncio.Lock)
 

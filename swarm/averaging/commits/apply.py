@@ -43,7 +43,7 @@ from swarm.host.blobs import Blob
 from swarm.network.wire.background_tasks import shield
 
 CLAIM_LIMIT = 16
-"""one contribution may claim at most this many times the run's tokens per round."""
+"""One contribution may claim at most this many times the run's tokens per round."""
 FEWEST_ADAPTIVE_ROUNDS = 8
 """in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer."""
 SLOW_VALUES_PER_S = 2e6

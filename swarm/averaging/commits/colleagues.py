@@ -16,7 +16,7 @@ MAX_COLLEAGUES = 256
 class Colleagues:
     def __init__(self) -> None:
         self._peers: dict[str, None] = {}
-        """the most recent contributor last"""
+        """The most recent contributor last"""
         self.has_grown = asyncio.Event()
         """It is set whenever a peer is added. Whoever saves the list clears it."""
 

@@ -17,14 +17,14 @@ from swarm.network.wire import records
 
 KEPT_BYTES = 512 * 1024 * 1024
 KEPT_COMMITS = 256
-"""of one fragment. After a network split, peers can tell which contributions each history includes only as far back
-as this"""
+"""The most commits of one fragment. After a network split, peers can tell which contributions each history includes
+only as far back as this"""
 COMMITS_AT_ONCE = 32
-"""in one answer"""
+"""The most commits in one answer"""
 SEEN_HISTORIES = 4
 """A peer may pass through several histories before it returns to one, whose commits it must still have then"""
 SEEN_BYTES = 16 * 1024 * 1024
-"""limit on the kept commits of other histories of one fragment, since any peer can send them"""
+"""The limit on the kept commits of other histories of one fragment, since any peer can send them"""
 
 
 class ResultStore:
@@ -74,21 +74,21 @@ class Reconciliation:
     named by the id of their proposal. Made by averaging/catch_up/reconcile.py."""
 
     known: frozenset[str] = frozenset()
-    """all contributions in this peer's own history when the two were compared; later ones were not looked at"""
+    """All contributions in this peer's own history when the two were compared. Later ones were not looked at"""
     absorbed: tuple[str, ...] = ()
-    """contributions that were in no known commit so far, and are in the new history"""
+    """The contributions that were in no known commit so far, and are in the new history"""
     kept: Mapping[str, KeptShares] = field(default_factory=dict, kw_only=True)
-    """how much of each absorbed contribution its reducers have used, where its commit is known"""
+    """How much of each absorbed contribution its reducers have used, where its commit is known"""
     lost: tuple[str, ...] = ()
-    """contributions in this peer's own history that are not in the new one"""
+    """The contributions in this peer's own history that are not in the new one"""
     common: int | None = None
-    """newest version that both histories share; None if it is unknown"""
+    """The newest version that both histories share, or None if it is unknown"""
     commits: tuple[Commit, ...] = ()
-    """commits of the new history, from the common version (or as far back as is known) up to its tip"""
+    """The commits of the new history, from the common version (or as far back as is known) up to its tip"""
     unattested: frozenset[str] = frozenset()
-    """signers of those commits that do not count for the tip, because too few of them confirm its digest"""
+    """The signers of those commits that do not count for the tip, because too few of them confirm its digest"""
     is_vouched_for: bool = False
-    """a peer that this one knows has the tip, or a spare copy of it. In a private run, all peers are known"""
+    """Whether a peer that this one knows has the tip, or a spare copy of it. In a private run, all peers are known"""
 
 
 class _Packed:
@@ -107,11 +107,11 @@ class CommitHistory:
     def __init__(self) -> None:
         self._commits: OrderedDict[int, Commit | _Packed] = OrderedDict()
         self._seen: OrderedDict[str, _Packed] = OrderedDict()
-        """digest -> the commit that made it, of histories that this peer has left or compared with its own"""
+        """The commit that made each digest, in histories that this peer has left or compared with its own"""
         self._digests: OrderedDict[int, str] = OrderedDict()
         self._reported: set[int] = set()
-        """versions of this history that the peer knows from others only. They serve to compare histories, but it does
-        not attest them"""
+        """The versions of this history that the peer knows from others only. They serve to compare histories, but it
+        does not attest them"""
 
     def copy(self) -> CommitHistory:
         other = CommitHistory()

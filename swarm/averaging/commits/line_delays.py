@@ -25,7 +25,7 @@ class _DelayProbe:
     began_at: float
     sent_at: float
     round_trip_s: float = 0.0
-    """of the previous request, or its timeout if it got no answer"""
+    """The round trip of the previous request, or its timeout if it got no answer"""
 
 
 class LineDelays:

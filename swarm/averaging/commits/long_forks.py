@@ -25,7 +25,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 
 SHORT_FORK_VERSIONS = 8
-"""a fork is long once either side has made more versions than this"""
+"""A fork is long once either side has made more versions than this"""
 PEER_RATIO = 2
 
 
@@ -34,15 +34,15 @@ class Sides:
     """The peers on both sides of a fork, as one peer sees them."""
 
     here: Set[str]
-    """living peers in this peer's history, including itself"""
+    """The living peers in this peer's history, including itself"""
     worked_here: Set[str]
-    """peers that have contributed to this history lately, alive or not"""
+    """Peers that have contributed to this history lately, alive or not"""
     there: Set[str]
-    """living peers in the other history"""
+    """The living peers in the other history"""
     known: Set[str]
-    """those of `there` that have trained with this peer, or that it has another reason to trust"""
+    """Those of `there` that have trained with this peer, or that it has another reason to trust"""
     abstaining: Set[str]
-    """peers on either side that have just woken up, and may be about to change sides"""
+    """Peers on either side that have just woken up, and may be about to change sides"""
 
     def without(self, peers: Set[str]) -> Sides:
         return replace(self, here=self.here - peers, worked_here=self.worked_here - peers, there=self.there - peers)

@@ -35,9 +35,9 @@ MemberIndex = Annotated[int, Field(ge=0, lt=MAX_MEMBERS)]
 Block = Annotated[int, Field(ge=0, le=2**40)]
 Tokens = Annotated[int, Field(ge=1, le=2**40)]
 BUSY_REASON = "busy"
-"""the answer of a peer that is already in the round of a better-ranked opener"""
+"""The answer of a peer that is already in the round of a better-ranked opener"""
 MAX_MEASURED_PARTS = 8
-"""results of a round that say what their reducer has measured; more would only lengthen the commit"""
+"""The most results of a round that say what their reducer has measured. More would only lengthen the commit"""
 _ALIASED = ConfigDict(validate_by_name=True, serialize_by_alias=True)
 _canonical_json = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
@@ -57,14 +57,14 @@ class Seating(Hashed):
     tells a peer without that state how far the run is."""
 
     roster: Digest | Literal[""]
-    """hash of the roster of the version before; empty if there is none"""
+    """The hash of the roster of the version before, or an empty string if there is none"""
     tokens: TokenCount
-    """of the version before"""
+    """The tokens of the version before"""
     applicants: Annotated[list[PeerIdText], Field(max_length=MAX_SEATS)]
     rotates: bool = False
     """Whether members of this private run have brought texts, so that each of them needs a seat at times"""
     flops_to_beat: Annotated[float, Field(ge=0)] = 0.0
-    """the opener's advice: a peer with a higher `Status.flops` should apply for a trial. 0 if it is unknown"""
+    """The opener's advice: a peer with a higher `Status.flops` should apply for a trial. 0 if it is unknown"""
 
 
 class RoundProposal(Hashed):
@@ -73,23 +73,23 @@ class RoundProposal(Hashed):
 
     fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
     version: Annotated[int, Field(ge=1, le=2**40)]
-    """the version that the round makes"""
+    """The version that the round makes"""
     base: Digest
-    """digest of the version before"""
+    """The digest of the version before"""
     members: Annotated[list[PeerIdText], Field(min_length=1, max_length=MAX_MEMBERS)]
-    """the opener first"""
+    """The opener first"""
     parts: Annotated[list[Part], Field(min_length=1, max_length=MAX_PARTS)]
     nonce: Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
     push_s: Annotated[float, Field(gt=0, le=600)]
-    """time that members have to send their contributions"""
+    """The time that members have to send their contributions"""
     bits: Annotated[int, Field(ge=1, le=32)]
-    """bits of a value on the wire; see `policy.round_bits`"""
+    """The bits of a value on the wire (see `policy.round_bits`)"""
     crowded: bool = False
     """Whether the fragment has more holders than a round has places, so that they rotate"""
     is_slow: bool = False
-    """the opener has found its own line busy, so any other opener's round goes first"""
+    """Whether the opener has found its own line busy, so any other opener's round goes first"""
     amendment: Amendment | None = None
-    """holds from the version that the round makes"""
+    """An amendment that holds from the version that the round makes"""
     seating: Seating | None = None
 
     @property
@@ -169,12 +169,14 @@ class PartResult(Hashed):
     worksheet: Digest
     """SHA-256 of the list of what the result was made from (round/worksheet.py)"""
     kept: Annotated[list[Annotated[int, Field(ge=0, le=100)]], Field(max_length=MAX_MEMBERS)] = []
-    """percent of each contribution that is in the result, ordered by member; the rest stays in that peer's drift. Empty
-    if all count in full"""
+    """The percentage of each contribution that is in the result, ordered by member. The rest stays in that peer's
+    drift. The list is empty if all count in full"""
     supported: Annotated[list[Tokens], Field(max_length=MAX_MEMBERS)] = []
-    """tokens that the size of each contribution supports (reduce/trust.py). Empty if it supports all claims"""
+    """The tokens that the size of each contribution supports (reduce/trust.py). The list is empty if it supports all
+    claims"""
     cosines: Annotated[list[Cosine | None], Field(max_length=MAX_MEMBERS)] = []
-    """of each contribution with the others (state/agreement.py). Empty if they cannot be compared"""
+    """The cosine of each contribution with the others (state/agreement.py). The list is empty if they cannot be
+    compared"""
 
     def message(self, proposal_id: str, part: int, contributors: Sequence[Contributor]) -> bytes:
         """What its reducer has signed."""
@@ -195,9 +197,11 @@ class Commit(Hashed):
     results: Annotated[list[PartResult], Field(min_length=1, max_length=MAX_PARTS)]
     signature: Signature
     signatures: Annotated[list[Signature | Literal[""]], Field(max_length=MAX_MEMBERS)]
-    """of the proposal's members, for the tokens that they contributed, 0 included; "" where one did not answer"""
+    """The signatures of the proposal's members for the tokens that they contributed, 0 included. A member that did not
+    answer has an empty string"""
     endorsements: Annotated[list[int], Field(max_length=MAX_MEMBERS)] = []
-    """of each member, signed with its tokens (`RoundProposal.is_endorsement`). Empty if no member endorses anybody"""
+    """The endorsement of each member, signed with its tokens (`RoundProposal.is_endorsement`). The list is empty if no
+    member endorses anybody"""
 
     @property
     def tokens(self) -> int:
@@ -295,7 +299,7 @@ class Commit(Hashed):
 
     @cached_property
     def _is_signed(self) -> Literal[True]:
-        """Raises BadMessage if a signature is missing or wrong."""
+        """Check the signatures. Raises BadMessage if one is missing or wrong."""
         proposal = self.proposal
         for index, (result, part) in enumerate(zip(self.results, proposal.parts, strict=True)):
             if not result.fits(len(self.contributors)):

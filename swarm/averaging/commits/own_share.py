@@ -10,7 +10,7 @@ from swarm.events import Bus, Warning
 SHARE_WINDOW_ROUNDS = 8
 LOW_SHARE, RECOVERED_SHARE = 0.5, 0.7
 FAST_RATIO = 3
-"""the limit on norms holds back much of the update of a peer with this many times the usual tokens. Nothing is lost"""
+"""The limit on norms holds back much of the update of a peer with this many times the usual tokens. Nothing is lost"""
 SHARE_TOPIC = "counted"
 OPEN_REASON = (
     "an open run limits updates that differ from the others'. In a run started with --private all count in full"
@@ -27,7 +27,7 @@ class OwnShare:
         self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
         self._speeds: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
         self._unused: deque[list[KeptShare]] = deque(maxlen=SHARE_WINDOW_ROUNDS - 1)
-        """of each recent round, the parts that their reducers left out"""
+        """For each recent round, the parts that their reducers left out"""
         self._has_warned = self._has_discarded = False
 
     def leaving_drift(self, kept: KeptShares) -> KeptShares:

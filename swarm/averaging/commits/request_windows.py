@@ -14,7 +14,7 @@ from swarm.averaging.state.global_state import in_chunks
 CHUNKS_IN_FLIGHT = 4
 """The size of a window, in chunks of a state"""
 MAX_REQUESTS = 32
-"""in one window, however small they are: half of what a link allows"""
+"""The most requests in one window, however small they are. That is half of what a link allows"""
 
 
 @dataclass(eq=False)

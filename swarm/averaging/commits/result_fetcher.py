@@ -25,11 +25,11 @@ from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
 
 PUSHED_S, SLOW_BYTES_PER_S = 3.0, 128e3
-"""a result that its reducer pushes is fetched after this time, and the time that its bytes take at 1 Mbit/s"""
+"""A result that its reducer pushes is fetched after this time, and the time that its bytes take at 1 Mbit/s"""
 FETCH_S = 30.0
-"""deadline of a request, in addition to the time that a result takes at that rate"""
+"""The deadline of a request, in addition to the time that a result takes at that rate"""
 PUSH_CHECK_S = 0.5
-"""how often to check that a reducer is alive whose result is awaited"""
+"""How often to check that a reducer is alive whose result is awaited"""
 
 
 class ResultFetcher:
@@ -39,7 +39,7 @@ class ResultFetcher:
         self._layout = layout
         self._attendance = attendance
         self._held: dict[int, tuple[str, Blob]] = {}
-        """part -> (hash, bytes) of its newest result"""
+        """The hash and the bytes of each part's newest result"""
 
     def hold(self, index: int, data: Blob, result_hash: str) -> None:
         """Keep the result of a part until the next commit. A small `ResultStore` has no room for a whole round."""

@@ -51,7 +51,7 @@ class ResultLog:
         self._prefix = f"result-{fragment}-"
         self._state_bytes = state_bytes
         self._files: dict[str, _File] = {}
-        """by the hash of the result"""
+        """The files, by the hashes of their results"""
         for name, size in spool.sizes(self._prefix).items():
             if found := re.fullmatch(r"(\d+)-(\w+)", name.removeprefix(self._prefix).removesuffix(SEEKABLE_SUFFIX)):
                 self._files[found[2]] = _File(int(found[1]), name, size)
@@ -59,7 +59,7 @@ class ResultLog:
         numbers = (name.removeprefix(self._commit_prefix) for name in spool.sizes(self._commit_prefix))
         self._commit_versions = set(map(int, filter(str.isdecimal, numbers)))
         self._wanted_bytes: dict[str, int] = {}
-        """peer id -> how many more bytes of results are written for it"""
+        """How many more bytes of results are written for each peer"""
         self._is_requested = False
         """Whether a peer has asked for results since the last commit"""
         self._newest: Commit | None = None

@@ -14,7 +14,7 @@ from swarm.config import RunConfig
 from swarm.events import Warning
 
 SAME_INCIDENT_S = 120.0
-"""fragments catch up one after the other, so discards that are less than this far apart have the same cause"""
+"""Fragments catch up one after the other, so discards that are less than this far apart have the same cause"""
 
 
 class DriftAge:

@@ -29,7 +29,7 @@ class UploadMeter:
         self._busy_s = 0.0
         self._sent_bytes = 0
         self._unfinished: dict[str, int] = {}
-        """By receiver, the size of a body of which an unknown part has left"""
+        """The size of a body of which an unknown part has left, by receiver"""
         self._is_valid = True
 
     @contextlib.contextmanager

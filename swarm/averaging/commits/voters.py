@@ -38,10 +38,10 @@ from swarm.network.wire.records import Status, Tip
 
 ABSTAIN_S = 30.0
 ASLEEP_S = 3.0
-"""a peer that did nothing for this long was asleep, or stopped"""
+"""A peer that did nothing for this long was asleep, or stopped"""
 KEPT_CONFIRMED = 8
 REFUSAL_S = 10.0
-"""voters that stay at an earlier version for this long have refused the commits since"""
+"""Voters that stay at an earlier version for this long have refused the commits since"""
 
 
 class Voters:
@@ -52,18 +52,19 @@ class Voters:
     def __init__(self, context: RoundContext, fragment: int, *, is_new_run: bool) -> None:
         self._context, self._fragment, self._me = context, fragment, context.keypair.peer_id
         self._looked_at = -math.inf
-        """not yet"""
+        """This peer has not looked yet"""
         self._asleep_until = -math.inf if is_new_run else math.inf
         self._away_until = -math.inf
-        """until then it may have missed versions: because it was asleep, or alone, or in another history"""
+        """Until this time, it may have missed versions, because it was asleep, or alone, or in another history"""
         self.is_newcomer = True
-        """this peer has not taken part yet: it follows those that it has joined (averaging/catch_up/tips.py)"""
+        """Whether this peer has not taken part yet. It then follows those that it has joined
+        (averaging/catch_up/tips.py)"""
         self.sees_committee = True
-        """this peer would have heard of each member of its roster's committee that is alive"""
+        """Whether this peer would have heard of each member of its roster's committee that is alive"""
         self.newest_committee: Collection[str] = ()
-        """of a newer version than this peer has, as a notice tells (averaging/seats/notices.py)"""
+        """The committee of a newer version than this peer has, as a notice tells (averaging/seats/notices.py)"""
         self._confirmed: deque[str] = deque(maxlen=KEPT_CONFIRMED)
-        """digests at which most of the newest committee has stood. They move on while such a state is downloaded"""
+        """The digests at which most of the newest committee has stood. They move on while such a state is downloaded"""
         self._outvoted: tuple[str, str, float] = "", "", 0.0
         """(digest of this peer's state, digest of an earlier one, since when half the voters have stood there)"""
 

@@ -9,7 +9,7 @@ from swarm.events import Bus, Warning
 from swarm.network.access.peer_names import PeerNames
 
 OVERCOUNTED_ROUNDS = 4
-"""in a row. A single one can follow from a learning rate that changes quickly"""
+"""The rounds must be consecutive. A single one can follow from a learning rate that changes quickly"""
 DISAGREES = "agreement"
 OVERCOUNTS = "token count"
 
@@ -23,7 +23,7 @@ class WorkReport:
         self._bus = bus
         self._flagged: dict[int, Collection[str]] = {}
         self._overcounted: dict[int, dict[str, int]] = {}
-        """fragment -> peer id -> rounds in a row"""
+        """The number of consecutive rounds, by fragment and peer id"""
         self._reported: dict[str, set[str]] = {DISAGREES: set(), OVERCOUNTS: set()}
 
     @property

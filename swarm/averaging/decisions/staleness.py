@@ -12,13 +12,13 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 
 STALE_VERSIONS = 64
-"""this limit matters only in runs of thousands of rounds"""
+"""This limit matters only in runs of thousands of rounds"""
 MAX_REOFFERED_VERSIONS = 8
-"""a peer that leaves more commits behind discards its work in them: it is too much for one step"""
+"""A peer that leaves more commits behind discards its work in them: it is too much for one step"""
 STALE_SHARE = 0.025
-"""of the run's tokens: half of the round of a peer that trains alone (`pace.LONE_ROUNDS`)"""
+"""A share of the run's tokens, which is half of the round of a peer that trains alone (`pace.LONE_ROUNDS`)"""
 FRESH_ROUNDS = 1.5
-"""usual rounds that may be missed however short the run is, since a slow peer often misses one"""
+"""This many usual rounds may be missed however short the run is, since a slow peer often misses one"""
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Position:
     version: int
     tokens: int
     parallelism: float = 1.0
-    """of the commit that made it"""
+    """The parallelism of the commit that made it"""
 
     @classmethod
     def of(cls, state: GlobalState) -> Position:

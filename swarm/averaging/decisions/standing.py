@@ -12,9 +12,9 @@ from swarm.averaging.state.policy import is_last_round
 from swarm.config import RunConfig
 
 NEGLIGIBLE_RATIO = 64
-"""a contribution is negligible if both the largest one and a usual round have this many times its tokens"""
+"""A contribution is negligible if both the largest one and a usual round have this many times its tokens"""
 MAX_CLAIM_RATIO = 48
-"""a claim is believed up to this multiple of the largest claim of another proven contributor, or up to a usual round"""
+"""A claim is believed up to this multiple of the largest claim of another proven contributor, or up to a usual round"""
 MIN_COMPARED_CLAIMS = 3
 
 

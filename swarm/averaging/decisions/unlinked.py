@@ -16,7 +16,7 @@ class UnlinkedReducers:
 
     def __init__(self) -> None:
         self._pauses: dict[str, tuple[float, float]] = {}
-        """peer id -> (seconds for which it gets no parts, until when)"""
+        """For each peer, the seconds for which it gets no parts, and the time at which they end"""
 
     def note(self, missing: Mapping[str, set[str]], now: float) -> None:
         """Record which reducers have missed each other's contributions. `missing`: reducer -> members whose

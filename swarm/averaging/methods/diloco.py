@@ -28,9 +28,9 @@ from swarm.config import RunConfig
 from swarm.config.optimizers import optimizer_spec
 
 RUN_PER_MEMORY = 7
-"""length of the run over that of the momentum's memory"""
+"""The length of the run, divided by that of the momentum's memory"""
 MAX_TOTAL_STEP = 7.0
-"""how far an average moves the weights at most, over all rounds, as a multiple of its length"""
+"""How far an average moves the weights at most, over all rounds, as a multiple of its length"""
 
 
 class DiLoCo(Method):

@@ -32,13 +32,13 @@ lazy from swarm.averaging.state.whitening import NARROW_COLUMNS, Whitening
 
 FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
 LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
-"""adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
+"""Adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
 SHORT_RUN_STEPS = 800
-"""a run with fewer steps is short"""
+"""A run with fewer steps is short"""
 INNER_SHARE = 0.25
-"""share of the additional step length that comes from the inner learning rate, unless the run is short"""
+"""The share of the additional step length that comes from the inner learning rate, unless the run is short"""
 WHITENING_PARALLELISM = 1.5
-"""contributions are whitened from this parallelism on. A single peer learns less with whitening"""
+"""Contributions are whitened from this parallelism on. A single peer learns less with whitening"""
 PEER_BETAS = (0.5, 0.998)
 """A peer takes few steps between rounds, so its first moment must adapt quickly. It sees a rare token less often than a
 single process would, so its second moment needs a longer memory"""

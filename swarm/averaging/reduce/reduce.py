@@ -21,7 +21,7 @@ from swarm.codec.round_codec import QUANTIZED, Codec
 from swarm.codec.seekable import PartShape
 
 MIN_LIMITED_SHARE = 0.01
-"""an average that would have to be scaled down further is left out: its contributors have diverged"""
+"""An average that would have to be scaled down further is left out: its contributors have diverged"""
 
 
 def combine(contributions: Mapping[str, Vector], weighting: RobustWeighting) -> torch.Tensor:

@@ -34,30 +34,30 @@ import torch
 from swarm.averaging.state.vectors import WINDOW_VALUES, Vector
 
 MIN_FOR_NORM, MIN_FOR_DIRECTION = 3, 4
-"""contributors that are needed to compare norms, and directions"""
+"""The contributors that are needed to compare norms, and directions"""
 SCALE_LIMIT = 8.0
-"""a contribution is out of proportion if its norm per square root of tokens is this many times larger or smaller than
+"""A contribution is out of proportion if its norm per square root of tokens is this many times larger or smaller than
 the median. Drift grows with the root of the tokens if it is all noise, and with the tokens if it is all signal. So 8
 allows for a peer whose drift is all signal, with 64 times the tokens of the others"""
 TRUSTED_SCALE_LIMIT = 100.0
-"""the same for a trusted peer. Beside slow peers whose optimizers are still warming up, a fast one exceeds 8"""
+"""The same for a trusted peer. Beside slow peers whose optimizers are still warming up, a fast one exceeds 8"""
 USUAL_SIZE_LIMIT = 4.0
-"""a contribution of up to this multiple of recent results is never faulty"""
+"""A contribution of up to this multiple of recent results is never faulty"""
 CHANCE = 3.0
-"""a negative cosine is chance up to this multiple of 1 / sqrt(numel), the typical cosine of two unrelated vectors"""
+"""A negative cosine is chance up to this multiple of 1 / sqrt(numel), the typical cosine of two unrelated vectors"""
 NORM_LIMIT = 1.5
-"""a contribution is scaled down to this multiple of the median norm"""
+"""A contribution is scaled down to this multiple of the median norm"""
 GROWTH_LIMIT = 3.0
-"""a contribution of more tokens may be longer by the root of their ratio, up to this factor (9 times the tokens). There
+"""A contribution of more tokens may be longer by the root of their ratio, up to this factor (9 times the tokens). There
 is a limit since peers report their own tokens"""
 MAX_PAIRWISE = 4
-"""up to this many contributions, a dot product for each pair is faster than one matrix product"""
+"""Up to this many contributions, a dot product for each pair is faster than one matrix product"""
 STRIDE_VALUES, MIN_STRIDE = WINDOW_VALUES, 4096
-"""values of all rows that are processed together, which fit into the cache; and the
-fewest values of one row, so that calls do not cost more than arithmetic"""
+"""The values of all rows that are processed together, which fit into the cache, and the fewest values of one row, so
+that calls do not cost more than arithmetic"""
 
 Products = Mapping[str, Mapping[str, float]]
-"""the inner products of all pairs of contributions, by peer ids"""
+"""The inner products of all pairs of contributions, by peer ids"""
 
 
 @dataclass(frozen=True)
@@ -132,20 +132,20 @@ class RobustWeighting:
     """How to average: the sum of all contributions times their `factors`, plus `center` times `center_factor`."""
 
     factors: dict[str, float]
-    """by peer id"""
+    """The factor of each contribution, by peer id"""
     kept: dict[str, float]
-    """by peer id: the fraction of the contribution that is in the average, compared with what its tokens would give
+    """For each peer, the fraction of the contribution that is in the average, compared with what its tokens would give
     it"""
     center: torch.Tensor | None = field(default=None, repr=False)
-    """fp32 [numel], the median of the contributions scaled to length 1"""
+    """The median of the contributions scaled to length 1, as a vector of fp32"""
     center_factor: float = 0.0
     too_large: frozenset[str] = frozenset()
-    """peers that are left out because their contributions are out of all proportion"""
+    """Peers that are left out because their contributions are out of all proportion"""
     faulty: frozenset[str] = frozenset()
     """`faulty_peers`, which are left out too"""
     supported: Mapping[str, int] = field(default_factory=dict)
     cosines: Mapping[str, float] = field(default_factory=dict)
-    """both by peer id, as far as they were measured (trust.py)"""
+    """This field and the previous one are by peer id, as far as they were measured (trust.py)"""
 
     def scaled(self, factor: float) -> RobustWeighting:
         factors = {peer_id: factor * one for peer_id, one in self.factors.items()}

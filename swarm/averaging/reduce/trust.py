@@ -18,31 +18,31 @@ from swarm.events import Bus, Warning
 from swarm.network.access.peer_names import UNKNOWN_NAMES, PeerNames
 
 MIN_CONTRIBUTORS = 3
-"""with fewer, the median is not meaningful"""
+"""With fewer contributors, the median is not meaningful"""
 SLACK = 2.0
-"""a peer is believed up to this multiple of its pace, since rounds vary in length and computers have other work"""
+"""A peer is believed up to this multiple of its pace, since rounds vary in length and computers have other work"""
 PACE_WINDOW_ROUNDS = 8
-"""a peer's pace is the median of this many rounds"""
+"""A peer's pace is the median of this many rounds"""
 MAX_GAP = 16
-"""a peer that was absent is believed to have trained for at most this many rounds"""
+"""A peer that was absent is believed to have trained for at most this many rounds"""
 MAX_PACED_PEERS = 256
-"""peers whose last contribution is oldest are forgotten first"""
+"""Peers whose last contribution is oldest are forgotten first"""
 LOG_IF_KEPT_BELOW = 0.5
-"""the log names a peer if less than this fraction of its contribution counts"""
+"""The log names a peer if less than this fraction of its contribution counts"""
 MINOR_NORM_LIMIT = 3.0
-"""a negligible contribution may have this many times the usual norm per token"""
+"""A negligible contribution may have this many times the usual norm per token"""
 
 log = logging.getLogger(__name__)
 CLAIM_TOLERANCE = 2.5
-"""a claim counts in full up to this multiple of what the size of its contribution suggests"""
+"""A claim counts in full up to this multiple of what the size of its contribution suggests"""
 HARMLESS_RATIO = 1.5
-"""up to this multiple of the median, a claim hardly changes the progress or the others' weights"""
+"""Up to this multiple of the median, a claim hardly changes the progress or the others' weights"""
 
 
 @dataclass
 class _Past:
     last: int
-    """version of the peer's newest contribution"""
+    """The version of the peer's newest contribution"""
     paces: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=PACE_WINDOW_ROUNDS))
     """(version, believed tokens as a multiple of the median, divided by the rounds since the previous contribution)"""
 
@@ -63,7 +63,7 @@ class PaceTracker:
 
     def __init__(self) -> None:
         self._pasts: dict[str, _Past] = {}
-        """by peer id, the one with the oldest contribution first"""
+        """The past of each peer, the one with the oldest contribution first"""
 
     def believed(self, tokens: Mapping[str, int], *, version: int) -> dict[str, int]:
         """Peer id -> tokens that are believed, of those that each contributor to the round to `version` claims."""

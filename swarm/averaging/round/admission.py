@@ -36,15 +36,16 @@ from swarm.network.transport.connection_limits import network_of
 from swarm.network.wire.records import Status
 
 WINNERS_PER_PLACE = 2
-"""winners of one draw for each place in the reserve or free seat"""
+"""The number of winners of one draw for each place in the reserve or free seat"""
 MAX_DOUBLINGS = 4
-"""of the number of winners. It bounds the links of the committee if no newcomer can get a seat for another reason"""
+"""The most doublings of the number of winners. The limit bounds the links of the committee if no newcomer can get a
+seat for another reason"""
 MAX_VERSIONS_BEHIND = 2
-"""a peer that is further behind is still downloading"""
+"""A peer that is further behind is still downloading"""
 CHALLENGE_RATIO = 2
-"""a challenger announces this many times the speed of the slowest trainer"""
+"""A challenger announces this many times the speed of the slowest trainer"""
 CHALLENGER_ODDS = 4
-"""its tickets win this many times as often"""
+"""Its tickets win this many times as often"""
 
 
 def winning_ticket(run: RunConfig, roster: Roster, holders: float) -> float:

@@ -14,17 +14,17 @@ from collections import Counter, deque
 from swarm.averaging.state import policy
 
 MIN_REPLY_S = 2.0
-"""the opener waits at least this long for an answer, which comes as soon as the drift is copied. The drift of a peer
+"""The opener waits at least this long for an answer, which comes as soon as the drift is copied. The drift of a peer
 that is left out goes into the next round"""
 OPENING_S = 2.0
-"""allowance for delivering the proposal, until response times have been measured"""
+"""The allowance for delivering the proposal, until response times have been measured"""
 BELIEVED = 5
-"""consecutive times that a peer may send `coming` without answering"""
+"""A peer may send `coming` this many consecutive times without answering"""
 LONGER, SHORTER = 2.0, 0.95
-"""factors of the deadline, after such a missing answer and after a round in which all answered"""
+"""The factors of the deadline, after such a missing answer and after a round in which all answered"""
 MAX_PUSH_BACKOFF = 16.0
 PAUSE_S, MAX_PAUSE_S = 30.0, 1800.0
-"""backoff for an opener that has used up its budget; it doubles each time"""
+"""The backoff for an opener that has used up its budget. It doubles each time"""
 
 
 class RoundDeadlines:
@@ -40,7 +40,7 @@ class RoundDeadlines:
         self._backoff = 1.0
         self._round_s: deque[float] = deque(maxlen=16)
         self._answer_s: deque[float] = deque(maxlen=16)
-        """seconds until all members had answered, of recent rounds"""
+        """The seconds until all members had answered, in each recent round"""
         self._in_vain: Counter[str] = Counter()
 
     def push_s(self) -> float:
@@ -95,9 +95,9 @@ class OpenerPatience:
 
     def __init__(self) -> None:
         self._spent: dict[str, tuple[int, float]] = {}
-        """opener -> (version, seconds that this peer has been in its proposals of that version)"""
+        """For each opener, a version and the seconds that this peer has been in its proposals of that version"""
         self._pauses: dict[str, tuple[int, float]] = {}
-        """opener -> (number of timeouts, end of the backoff)"""
+        """For each opener, the number of its timeouts and the end of its backoff"""
 
     def left(self, opener: str, *, version: int, after_s: float) -> None:
         """Add `after_s` to the time spent in this opener's rounds."""

@@ -23,7 +23,7 @@ from swarm.config import RunConfig
 from swarm.host.blobs import Blob
 
 KEPT_BITS = 8
-"""Of values that are kept to take more off the drift than was sent. What they miss stays in the drift"""
+"""The bits of values that are kept to take more off the drift than was sent. What they miss stays in the drift"""
 
 
 class ContributionEncoder:
@@ -48,7 +48,7 @@ class ContributionEncoder:
         self._offered = contribution.values
         self._inverse: whitening.Transform | None = None
         self._kept: dict[int, KeptPart] = {}
-        """By the first block"""
+        """The kept parts, by their first blocks"""
         if settings := method_of(run).whitening(contribution.base_tokens, contribution.base_history):
             transform, inverse = whitening.fit(layout, contribution.values, settings)
             self._offered = transform.apply(contribution.values)

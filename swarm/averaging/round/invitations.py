@@ -21,7 +21,7 @@ from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import verify
 
 MADDRS_PER_MEMBER = 2
-"""of each member, sent along with a proposal"""
+"""The addresses of each member that are sent along with a proposal"""
 
 log = logging.getLogger(__name__)
 
@@ -31,17 +31,17 @@ class Replies:
     """The answers to one proposal."""
 
     tokens: dict[int, int] = field(default_factory=dict)
-    """member -> tokens that it contributes"""
+    """The tokens that each member contributes"""
     signatures: dict[int, str] = field(default_factory=dict)
-    """member -> its signature for these tokens"""
+    """Each member's signature for these tokens"""
     endorsements: dict[int, int] = field(default_factory=dict)
-    """member -> the applicants that it has endorsed with that signature"""
+    """The applicants that each member has endorsed with that signature"""
     failed: set[str] = field(default_factory=set)
     silent: set[str] = field(default_factory=set)
-    """those of `failed` that did not answer at all"""
+    """Those of `failed` that did not answer at all"""
     at_other_version: list[str] = field(default_factory=list)
     busy: bool = False
-    """a member is in the round of a better-ranked opener"""
+    """Whether a member is in the round of a better-ranked opener"""
 
     def may_continue(self, reducers: set[str]) -> bool:
         return not (self.busy or self.at_other_version or self.failed & reducers)

@@ -51,7 +51,7 @@ OVER = "that proposal is over"
 KEPT_OVER = 16
 MAX_ID = 64
 MAX_TAKEN = 256
-"""the newest proposals of one version are remembered. More are not refused, or one peer could stop all rounds."""
+"""The newest proposals of one version are remembered. More are not refused, or one peer could stop all rounds."""
 
 
 class Member:

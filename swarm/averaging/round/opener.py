@@ -47,7 +47,7 @@ class Opener:
         self.at_other_version: list[str] = []
         """invited peers that are at another version: this peer follows them before it opens again."""
         self.missing: set[str] = set()
-        """the members that failed in this peer's newest proposal, until the next commit."""
+        """The members that failed in this peer's newest proposal, until the next commit."""
         self._at_least = 0
         self._crowded = False
         self._known_slow: set[str] = set()

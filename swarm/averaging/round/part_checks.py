@@ -39,19 +39,19 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
 
 CHECKED = 0.03
-"""the share of all results that some member recomputes"""
+"""The share of all results that some member recomputes"""
 CHECKED_BY_RESERVE = 0.1
-"""the same for the reserve of a roster, which has the time for it"""
+"""The same for the reserve of a roster, which has the time for it"""
 TOLERANCE, CHANCE_VALUES = 0.05, 3
 """Two results are the same if they differ by at most this part of their length, and this many values more: in rounds of
 one bit, a value that is rounded the other way changes its sign"""
 KEPT_TOLERANCE = 2
-"""percentage points by which the kept share of a contribution may differ between processors"""
+"""The percentage points by which the kept share of a contribution may differ between processors"""
 MOST_MOVED = 0.3
 """A reducer that has seen fewer rounds believes other numbers of tokens. Its weights may differ from the checking
 peer's by at most this share of the total"""
 ANSWER_S, SLOWEST_BYTES_PER_S = 15.0, 16e3
-"""timeout of a request to a reducer: this time plus the transfer time at this rate"""
+"""The timeout of a request to a reducer is this time plus the transfer time at this rate"""
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class _Before:
 
     contributor_history: ContributorHistory
     believed: Mapping[str, int]
-    """peer id -> tokens that this peer would have believed"""
+    """The tokens of each peer that this one would have believed"""
     size_limit: float
     empty_below: float
 

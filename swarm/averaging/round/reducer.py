@@ -46,9 +46,9 @@ from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
 
 PUSH_WAITS = 4
-"""the wait for missing contributions has this many steps, between which their senders are asked for them."""
+"""The wait for missing contributions has this many steps, between which their senders are asked for them."""
 PROPOSAL_KNOWN_S = 10.0
-"""how long a contribution waits for its proposal, since the reducer may have to catch up first."""
+"""How long a contribution waits for its proposal, since the reducer may have to catch up first."""
 KEPT_PROPOSALS = 8
 IN_OTHER_ROUND = "busy with another round"
 
@@ -59,7 +59,7 @@ class _Reduced:
 
     result: PartResult
     left: QuantizedVector | None
-    """the feedback that it leaves."""
+    """The feedback that it leaves."""
     worksheet: Worksheet
 
 

@@ -24,11 +24,11 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.records import Digest, Hashed
 
 KEPT_S = 30.0
-"""how long a reducer can show its work after a commit"""
+"""How long a reducer can show its work after a commit"""
 LONGEST_KEPT_S = 600.0
-"""the same for work that a peer has begun to check, since each answer may wait behind the bodies of rounds"""
+"""The same for work that a peer has begun to check, since each answer may wait behind the bodies of rounds"""
 MAX_FEEDBACK_VERSIONS = 16
-"""older feedback is dropped, or others might not know the commit that it belongs to"""
+"""Older feedback is dropped, or others might not know the commit that it belongs to"""
 
 
 class Worksheet(Hashed):
@@ -38,13 +38,13 @@ class Worksheet(Hashed):
     part: Annotated[int, Field(ge=0, lt=MAX_PARTS)]
     contributions: Annotated[list[Digest], Field(min_length=1, max_length=MAX_MEMBERS)]
     believed: Annotated[list[Tokens], Field(min_length=1, max_length=MAX_MEMBERS)]
-    """tokens that the reducer believes of those that each contributor claims (reduce/trust.py)"""
+    """The tokens that the reducer believes of those that each contributor claims (reduce/trust.py)"""
     feedback: Digest | Literal[""]
-    """of the quantization error that was added; "": none"""
+    """The digest of the quantization error that was added, or an empty string if none was"""
     feedback_version: Annotated[int, Field(ge=0, le=2**40)]
-    """the version whose result left it; 0: none"""
+    """The version whose result left that error, or 0 if there is none"""
     left: Digest | Literal[""]
-    """of the quantization error that this result leaves"""
+    """The digest of the quantization error that this result leaves"""
 
     @property
     def hash(self) -> str:
@@ -69,7 +69,7 @@ class Feedback:
     values: QuantizedVector
     version: int
     worksheet: Worksheet
-    """of that result"""
+    """The worksheet of that result"""
 
     def fits(self, part: Part, reducer: str, version: int, history: CommitHistory) -> bool:
         """Whether others can tell that a result for `version` may contain it: `history` has the commit, in which
@@ -128,7 +128,7 @@ class WorkArchive:
     def __init__(self, context: RoundContext) -> None:
         self._context = context
         self._works: dict[str, ShownWork] = {}
-        """by the hash of its worksheet"""
+        """The works, by the hashes of their worksheets"""
         self._requested: set[str] = set()
 
     def add(self, work: ShownWork) -> None:

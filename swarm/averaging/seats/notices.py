@@ -21,13 +21,13 @@ from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.wire.records import Duty, Status, Tip
 
 NOTICE_S = 10.0
-"""deadline of one request"""
+"""The deadline of one request"""
 NOTICE_PAUSE_S = 3.0
-"""between two requests for one fragment"""
+"""The pause between two requests for one fragment"""
 SHUN_S = 120.0
-"""a peer that gave no valid notice is not asked for this long"""
+"""A peer that gave no valid notice is not asked for this long"""
 POLLED_PEERS = 15
-"""if a fifth of all peers lie, they are most of these in under one poll of 200"""
+"""If a fifth of all peers lie, they are most of these in under one poll of 200"""
 
 log = logging.getLogger(__name__)
 
@@ -38,13 +38,13 @@ class RosterWatch:
     def __init__(self, context: RoundContext, applier: CommitApplier) -> None:
         self._context, self.applier, self.fragment = context, applier, applier.fragment
         self.view: RosterView | None = None
-        """None: as far as this peer knows, the fragment has never had a roster"""
+        """The view of the roster. It is None if the fragment has never had one, as far as this peer knows"""
         self.notice: RosterNotice | None = None
         self._encoded = b""
         self._source = ""
-        """the peer that gave the notice; empty if this peer made it"""
+        """The peer that gave the notice, or an empty string if this peer made it"""
         self._digest = ""
-        """of the state that was looked at last"""
+        """The digest of the state that was looked at last"""
         self._ask_at = -math.inf
         self._shunned: dict[str, float] = {}
 

@@ -68,7 +68,7 @@ class Standby:
         self._linking_since = math.inf
         self._limits_links = False
         self._trained_until = -math.inf
-        """the newest version of its first fragment at which this peer trained."""
+        """The newest version of its first fragment at which this peer trained."""
 
     def add_watch(self, watch: RosterWatch) -> None:
         """Heed the roster of a fragment that this peer has begun to serve."""

@@ -232,6 +232,6 @@ def _round_bytes(appliers: Sequence[CommitApplier]) -> int:
 
 
 def _is_behind(applier: CommitApplier, statuses: Mapping[str, Status]) -> bool:
-    """By more than the one commit that may be on its way."""
+    """Whether this peer is behind by more than the one commit that may be on its way."""
     tips = [status.tip(applier.fragment) for status in statuses.values() if not status.is_dormant]
     return any(tip is not None and tip.version > applier.ledger.state.version + 1 for tip in tips)

@@ -29,9 +29,9 @@ MAX_ROSTER_NOTICE_BYTES = 192 * 1024
 class RosterNotice(Strict):
     commit: Commit
     roster: Roster
-    """before the commit"""
+    """The roster before the commit"""
     contacts: Annotated[list[Contact], Field(max_length=MAX_LISTED_PEERS)] = []
-    """addresses of the committee; nobody has signed them"""
+    """The addresses of the committee. Nobody has signed them"""
 
     @property
     def version(self) -> int:
@@ -67,22 +67,22 @@ class RosterView:
 
     version: int
     roster: Roster
-    """the newest one that there was"""
+    """The newest one that there was"""
     is_dissolved: bool
-    """the fragment has no roster at this version"""
+    """Whether the fragment has no roster at this version"""
     signed_tokens: int
-    """the fragment has at least these"""
+    """The fragment has at least these"""
     claimed_tokens: int
-    """it has at most these"""
+    """It has at most these"""
     heard_at: float
     patience_s: float
-    """the next version is expected within this time"""
+    """The next version is expected within this time"""
     is_own: bool
-    """it is that of this peer's state, and not of a notice"""
+    """Whether it is that of this peer's state, and not of a notice"""
     is_confirmed: bool = True
     """False: it is that of the state with which this peer began, which may be old"""
     flops_to_beat: float = 0.0
-    """see `Seating`"""
+    """The value of `Seating.flops_to_beat`"""
 
     def silences(self, now: float) -> int:
         """How often `patience_s` has passed without a new version."""

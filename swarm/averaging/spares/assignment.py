@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from swarm.network.wire.records import MAX_SPARES
 
 SPARES = 2
-"""copies of each fragment, besides those of its holders"""
+"""The number of copies of each fragment, besides those of its holders"""
 MAX_MOVES = 64
-"""peers whose copies are moved, at most, to make room for one copy"""
+"""Peers whose copies are moved, at most, to make room for one copy"""
 
 
 @dataclass(frozen=True)
@@ -23,9 +23,9 @@ class SpareCandidate:
     """What matters of a peer when spare copies are assigned."""
 
     held: frozenset[int]
-    """fragments that it holds, so that it needs no spare copy of them"""
+    """The fragments that it holds, so that it needs no spare copy of them"""
     room_bytes: int
-    """disk space for spare copies; 0: it keeps none"""
+    """Its disk space for spare copies, or 0 if it keeps none"""
 
 
 def assign(peers: Mapping[str, SpareCandidate], sizes: Sequence[int]) -> dict[str, list[int]]:

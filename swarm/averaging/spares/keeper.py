@@ -45,15 +45,15 @@ YOUNG_CHECK_S = 0.5
 YOUNG_VERSIONS = 32
 """Until then, a few seconds can be most of a fragment's training, so the copies are checked more often"""
 RENEW_S = 10.0
-"""with 60 s, the copies of young runs were empty, and no traffic was saved"""
+"""With 60 s, the copies of young runs were empty, and no traffic was saved"""
 RENEW_SHARE = 0.1
-"""the largest share of the time that goes into renewing one copy"""
+"""The largest share of the time that goes into renewing one copy"""
 DISK_RETRY_S = 600.0
-"""pause after a copy could not be written"""
+"""The pause after a copy could not be written"""
 GONE_S = 60.0
-"""copies are assigned to a silent peer for this long, so that a short silence does not move them"""
+"""Copies are assigned to a silent peer for this long, so that a short silence does not move them"""
 SOURCES = 2
-"""peers that are asked for commits before the state is downloaded"""
+"""Peers that are asked for commits before the state is downloaded"""
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class SpareKeeper:
         self._initial_model = initial_model
         self.copies = SpareCopies(store, held)
         self.keeps_all = False
-        """whether to copy every fragment, and not only the assigned ones"""
+        """Whether to copy every fragment, and not only the assigned ones"""
         self.kept_from_start: set[int] = set()
         """The fragments that this peer has copied as soon as it could, ever since their first commit"""
         self._quiet = context.for_spare_copies()
@@ -90,12 +90,12 @@ class SpareKeeper:
         self._failed: set[int] = set()
         """The fragments whose last renewal has brought nothing"""
         self._budget: WriteBudget | None = None
-        """from the first look on"""
+        """The budget for writes, which exists from the first look on"""
         self._full_until = float("-inf")
         self._candidates: dict[str, tuple[SpareCandidate, float]] = {}
-        """peer id -> (what it holds and has room for, when its status last said so)"""
+        """What each peer holds and has room for, and when its status last said so"""
         self._assigned: tuple[dict[str, SpareCandidate], list[int]] = {}, []
-        """the last input of `assign`, and the fragments that it gave to this peer"""
+        """The last input of `assign`, and the fragments that it gave to this peer"""
 
     def start(self) -> None:
         """Begin to renew the copies in the background, unless that has begun."""

@@ -30,7 +30,7 @@ HOLDERS_POLL_S = 0.5
 OUTDATED_RATIO = 4
 """A state is of no use once the other fragments have this many times its tokens. Keepers renew a copy at twice"""
 YOUNG_SHARE = 0.25
-"""Of the run's tokens. A short run is over after few versions"""
+"""A share of the run's tokens. A short run is over after few versions"""
 LOST_TOPIC = "lost layers"
 COPY_RETRY_S = 30.0
 
@@ -64,7 +64,7 @@ class LastHolders:
         self.rebuilds = False
         """Whether this peer was started with `--rebuild`, and some layers have been missing or outdated ever since"""
         self.vacancies: list[Vacancy] = []
-        """As in this peer's status"""
+        """The vacancies that this peer's status reports"""
         self.vacant_since: dict[int, float] = {}
         """When this peer noticed the vacancy of each fragment that it does not hold"""
         self.awaited: dict[int, Holder] = {}

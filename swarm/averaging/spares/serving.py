@@ -16,16 +16,16 @@ from swarm.errors import PeerRefused
 from swarm.network.wire.records import MAX_SPARES, Spare, Tip
 
 MAX_ROOM_BYTES = 2**50
-"""the most that a status can name"""
+"""The most that a status can name"""
 CLOSED_S = 60.0
-"""a copy is closed after this time without a request"""
+"""A copy is closed after this time without a request"""
 
 
 class Store(Protocol):
     """Where copies are stored (checkpoint/spare_disk.py). All methods but `tips` may take long."""
 
     room_bytes: int
-    """space for all copies together"""
+    """The space for all copies together"""
 
     def tips(self) -> dict[int, Tip]: ...
 

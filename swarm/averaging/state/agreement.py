@@ -21,23 +21,23 @@ from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.network.wire.records import PeerIdText, Strict, TokenCount
 
 COSINE_UNIT = 10_000
-"""stands for a cosine of 1"""
+"""This value stands for a cosine of 1"""
 MIN_WITNESSES = 4
-"""with fewer, one faulty contribution decides the medians"""
+"""With fewer witnesses, one faulty contribution decides the medians"""
 RATE = 0.25
-"""weight of the newest round in the moving averages"""
+"""The weight of the newest round in the moving averages"""
 FLAGGED_BELOW = 0.25
 CLEARED_ABOVE = 0.5
-"""shares of the expected cosine"""
+"""This limit and the previous one are shares of the expected cosine"""
 MAX_SPEED_RATIO = 5
-"""between a peer that is judged and the witnesses. The few steps of a slower peer are mostly noise, and a faster one
-leads the model, so that the others correct it"""
+"""The largest ratio of speeds between a peer that is judged and the witnesses. The few steps of a slower peer are
+mostly noise, and a faster one leads the model, so that the others correct it"""
 LEAST_EXPECTED = 150
-"""below this cosine the others agree too little to judge anybody"""
+"""Below this cosine, the others agree too little to judge anybody"""
 MAX_FOLLOWED = 64
 MAX_UNCONFIRMED = 24
 KEY_CHARS = 10
-"""of a peer id. Whole ids would not fit into the header of a state's file"""
+"""The characters that are kept of a peer id. Whole ids would not fit into the header of a state's file"""
 
 Cosine = Annotated[int, Field(ge=-COSINE_UNIT, le=COSINE_UNIT)]
 _Key = Annotated[str, Field(max_length=KEY_CHARS)]
@@ -46,10 +46,10 @@ _Averages = Annotated[list[Cosine], Field(min_length=2, max_length=2)]
 
 class UpdateAgreement(Strict):
     averages: Annotated[dict[_Key, _Averages], Field(max_length=MAX_FOLLOWED)] = {}
-    """the end of a peer id -> its cosine, and the expected one"""
+    """Each peer's cosine and the expected one, by the end of its id"""
     flagged: Annotated[list[PeerIdText], Field(max_length=MAX_UNCONFIRMED)] = []
     unconfirmed: Annotated[dict[PeerIdText, TokenCount], Field(max_length=MAX_UNCONFIRMED)] = {}
-    """the part of each peer's credit that it earned while it was flagged"""
+    """The part of each peer's credit that it earned while it was flagged"""
 
 
 NO_AGREEMENT = UpdateAgreement()
@@ -102,7 +102,8 @@ def after_commit(
 
 
 def _expected_cosines(cosines: Mapping[str, int], tokens: Mapping[str, int]) -> dict[str, float]:
-    """Of the peers that can be judged. The cosine of a slower peer falls with the root of its tokens."""
+    """Return the expected cosines of the peers that can be judged. The cosine of a slower peer falls with the root of
+    its tokens."""
     faster = witnesses({peer_id: tokens[peer_id] for peer_id in cosines})
     if not faster:
         return {}

@@ -39,10 +39,10 @@ class Contribution:
 
     proposal_id: str
     version: int
-    """the version that its round makes"""
+    """The version that its round makes"""
     tokens: int
     kept: KeptShares = field(default=(), kw_only=True)
-    """known once it is in a commit; blocks that are not listed count in full"""
+    """The kept shares, which are known once it is in a commit. Blocks that are not listed count in full"""
 
     def record(self) -> OpenContribution:
         """What is remembered of it without its values."""
@@ -71,13 +71,13 @@ class Contribution:
 @dataclass(frozen=True, eq=False)
 class OfferedContribution(Contribution):
     base: str
-    """digest of the version that it leads on from"""
+    """The digest of the version that it leads on from"""
     base_tokens: int
-    """of the whole swarm, in that version"""
+    """The tokens of the whole swarm, in that version"""
     values: Vector = field(repr=False)
-    """d, fp32 [numel]"""
+    """The drift d, as a vector of fp32"""
     base_history: ContributorHistory = field(default=(), repr=False)
-    """of that version"""
+    """The contributor history of that version"""
 
     def all_values(self) -> Vector:
         return self.values
@@ -86,7 +86,7 @@ class OfferedContribution(Contribution):
 @dataclass(frozen=True, eq=False)
 class SentContribution(Contribution):
     decode_sent: Callable[[], Vector] = field(repr=False)
-    """the part of the drift that the sent bytes stand for, fp32 [numel] (round/in_parts.py)"""
+    """The part of the drift that the sent bytes stand for, fp32 [numel] (round/in_parts.py)"""
 
     def all_values(self) -> Vector:
         return self.decode_sent()
@@ -114,10 +114,10 @@ class UnfinishedWork:
     """What a peer has learned of a fragment and no commit has absorbed, in a form that outlives its process (I2)."""
 
     base: str
-    """digest of the state that the drift is relative to"""
+    """The digest of the state that the drift is relative to"""
     tokens: int
     drift: Vector = field(repr=False)
-    """global minus working weights, fp32 [numel]"""
+    """The global minus the working weights, as a vector of fp32"""
     open_contributions: tuple[OpenContribution, ...]
 
     def contributions(self) -> Iterator[SentContribution]:

@@ -27,28 +27,28 @@ from swarm.network.wire import records
 from swarm.network.wire.records import MAX_TOKENS, PeerIdText, Strict
 
 PRESENT_VERSIONS = 3
-"""a peer that is in none of the last 3 commits has left"""
+"""A peer that is in none of the last 3 commits has left"""
 KEPT_VERSIONS = 16
-"""a peer that is in none of the last 16 commits is forgotten, and counts as new if it comes back"""
+"""A peer that is in none of the last 16 commits is forgotten, and counts as new if it comes back"""
 MAX_ENTRIES = 128
-"""the most recent ones are kept: twice as many as one commit can have"""
+"""The most recent ones are kept: twice as many as one commit can have"""
 LEAST_WARMTH = 0.1
-"""the smallest weight of a new peer's tokens"""
+"""The smallest weight of a new peer's tokens"""
 
 
 @dataclass(frozen=True)
 class HistoryEntry:
     peer_id: str
     version: int
-    """made by the newest commit that the peer contributed to"""
+    """The version made by the newest commit that the peer contributed to"""
     tokens: int
-    """of that contribution"""
+    """The tokens of that contribution"""
     trained: int
-    """tokens of all its contributions since it joined"""
+    """The tokens of all its contributions since it joined"""
 
 
 ContributorHistory = tuple[HistoryEntry, ...]
-"""sorted by peer id"""
+"""The entries are sorted by peer id"""
 
 
 class _EntryMessage(Strict):

@@ -29,10 +29,10 @@ from swarm.network.wire.records import (
 from swarm.units import format_bytes
 
 MAX_LISTED_AMENDMENTS = 24
-"""a state lists the newest ones, so that it fits into the header of a message and of its file"""
+"""A state lists the newest ones, so that it fits into the header of a message and of its file"""
 SAME_SCHEDULE = "no change"
 MAX_TEXTS = 32
-"""an amendment lists them all, and must fit into a round's proposal"""
+"""An amendment lists them all, and must fit into a round's proposal"""
 MAX_EARLIER_VERSIONS = 4
 MAX_RESCALED_DECAY = 0.1
 RATE_CUT = 1 / 3
@@ -45,32 +45,32 @@ class AddedText(Strict):
     """The text that the owner has added to the run's shared text."""
 
     digest: Digest
-    """of its list of chunks (data/shared/additions.py)"""
+    """The digest of its list of chunks (data/shared/additions.py)"""
     size: _Count
-    """bytes"""
+    """Its size in bytes"""
     restart_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS)]
-    """the learning rate is at its peak again at this progress; near the end of a schedule, little would be learned"""
+    """The learning rate is at its peak again at this progress; near the end of a schedule, little would be learned"""
 
 
 class RunText(DeclaredText):
     """A text that the run lists (private_data/plan.py)."""
 
     holder: Annotated[str, Field(max_length=80)]
-    """peer id of the member who declared it"""
+    """The peer id of the member who declared it"""
     name: Annotated[str, Field(max_length=40)]
-    """of that member"""
+    """The name of that member"""
     limit: TokenCount = MAX_TOKENS
-    """the most tokens that count; 0 if the run goes on without this text"""
+    """The most tokens that count, or 0 if the run goes on without this text"""
     share: Annotated[float, Field(ge=0, le=1)] = 1.0
-    """of the tokens that the run has left"""
+    """Its share of the tokens that the run has left"""
     earlier: Annotated[list[Fingerprint], Field(max_length=MAX_EARLIER_VERSIONS), OMITTED_IF_EMPTY] = []
-    """the versions that it has replaced, newest first"""
+    """The versions that it has replaced, newest first"""
     num_similar: Annotated[_Count, OMITTED_IF_EMPTY] = 0
-    """how many of those differ so little that they count as copies"""
+    """How many of those differ so little that they count as copies"""
     new_tokens: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
-    """tokens in rows that the previous version lacks"""
+    """The tokens in rows that the previous version lacks"""
     is_suspended: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """the run goes on without it until a peer reads it again"""
+    """Whether the run goes on without it until a peer reads it again"""
 
     @property
     def counted_tokens(self) -> int:
@@ -91,19 +91,19 @@ class Changes(Strict):
     """The owner's changes to the run config."""
 
     number: _Count = 0
-    """higher than that of every earlier amendment, so that none can be replayed"""
+    """The number is higher than that of every earlier amendment, so that none can be replayed"""
     learning_rate: Annotated[float, Field(gt=0, le=10)] | None = None
     total_tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
     is_stopped: bool = False
     rollback_number: _Count = 0
-    """number of the newest amendment that asked for a rollback; 0: none has"""
+    """The number of the newest amendment that asked for a rollback, or 0 if none has"""
     rollback_version: _Count = 0
-    """the version of the first fragment to which it returns"""
+    """The version of the first fragment to which it returns"""
     added_text: AddedText | None = None
     withholds_text: bool = False
-    """no peer sends the shared text, because the owner has deleted rows of it"""
+    """Whether no peer sends the shared text, because the owner has deleted rows of it"""
     rate_cuts: Annotated[int, Field(ge=0, le=100)] = 0
-    """how often a default rate was lowered to reach `learning_rate`; 0 if that has another origin"""
+    """How often a default rate was lowered to reach `learning_rate`, or 0 if that has another origin"""
 
     def has_default_rate(self, run: RunConfig) -> bool:
         """Whether swarm has chosen the present learning rate, and so may lower it."""
@@ -167,9 +167,9 @@ def _phases_with_length(run: RunConfig, total_tokens: int) -> list[PhaseConfig]:
 class Amendment(Strict):
     changes: Changes
     rollback_digests: Annotated[list[Digest], Field(max_length=MAX_FRAGMENTS)] = []
-    """of the state of each fragment to which the rollback returns"""
+    """The digest of the state of each fragment to which the rollback returns"""
     texts: Annotated[list[RunText], Field(max_length=MAX_TEXTS), OMITTED_IF_EMPTY] = []
-    """not among the `changes`, since no commit depends on them"""
+    """The texts are not among the `changes`, since no commit depends on them"""
     signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
 
     def check(self, run: RunConfig) -> None:
@@ -206,20 +206,20 @@ def _amendment_message(run: RunConfig, changes: Changes, digests: list[str], tex
 class AppliedChanges(Strict):
     changes: Changes
     version: _Count
-    """of this fragment, from which they hold"""
+    """The version of this fragment from which they hold"""
     tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS)]
-    """of that version"""
+    """The tokens of that version"""
 
 
 class ControlState(Strict):
     result_size: Annotated[float, Field(ge=0)] = 0.0
-    """the usual size of recent results (result_size.py)"""
+    """The usual size of recent results (result_size.py)"""
     amendments: Annotated[list[AppliedChanges], Field(max_length=MAX_LISTED_AMENDMENTS)] = []
-    """oldest first"""
+    """The applied amendments, oldest first"""
     roster: Roster | None = None
-    """None: every holder trains"""
+    """The roster, or None if every holder trains"""
     chunk_hash: Literal["sha256", "blake3"] = "sha256"
-    """of the chunks of the state (global_state.py)"""
+    """The hash function of the chunks of the state (global_state.py)"""
     agreement: UpdateAgreement = NO_AGREEMENT
 
     @property

@@ -24,14 +24,14 @@ from swarm.network.wire.records import MAX_TOKENS, Strict
 
 OTHERS = "others"
 MAX_LISTED = 400
-"""peers in the first page of a table: with the longest ids it has 40 kB, and fits into a message's header and that of a
+"""Peers in the first page of a table: with the longest ids it has 40 kB, and fits into a message's header and that of a
 state's file"""
 MAX_CREDITED = 65_536
-"""peers in a whole table"""
+"""Peers in a whole table"""
 MAX_REST_BYTES = 100 * MAX_CREDITED
 
 Credit = Mapping[str, int]
-"""peer id or `OTHERS` -> tokens, the most first; never changed"""
+"""The tokens of each peer id or of `OTHERS`, the most first. It is never changed"""
 
 
 _Table = dict[

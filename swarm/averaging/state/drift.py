@@ -23,7 +23,7 @@ from swarm.averaging.state.vectors import Vector
 from swarm.host.hardware.device import is_single_threaded
 
 BeforeWrite = Callable[[], None]
-"""called before working weights change"""
+"""A function that is called before working weights change"""
 
 
 _NO_LOCK = nullcontext()
@@ -39,7 +39,7 @@ class _Update:
     total: torch.Tensor | None = None
     """Its last value belongs to `end - 1`"""
     move: tuple[Vector, Vector] | None = None
-    """From the first to the second. Moves follow each other, so the versions between these need not be kept"""
+    """A move from the first to the second. Moves follow each other, so the versions between these need not be kept"""
     terms: list[Vector] = field(default_factory=list)
     is_open: bool = False
     """Whether further changes may be added"""
@@ -84,7 +84,7 @@ class Drift:
     ) -> None:
         self._layout, self._parameters, self._before_write = layout, parameters, before_write
         self._owed: list[_Update] = []
-        """In the order in which they apply"""
+        """The updates that are owed, in the order in which they apply"""
 
     @property
     def needs_training_thread(self) -> bool:

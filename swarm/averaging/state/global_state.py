@@ -38,15 +38,15 @@ class GlobalState:
     fragment: int
     version: int
     tokens: int
-    """that the whole swarm has trained, in all committed rounds of this fragment"""
+    """The tokens that the whole swarm has trained, in all committed rounds of this fragment"""
     weights: Vector = field(repr=False)
-    """fp32 [numel], CPU"""
+    """A vector of fp32 on the CPU"""
     buffers: tuple[Vector, ...] = field(repr=False)
-    """fp32 [numel] each, CPU"""
+    """Vectors of fp32 on the CPU"""
     contributor_history: ContributorHistory = field(default=(), repr=False)
-    """recent contributors; empty in `sync` runs, which do not need them"""
+    """The recent contributors. There are none in `sync` runs, which do not need them"""
     credit: Credit = field(default_factory=dict, repr=False)
-    """who has trained how much of it; not part of the digest"""
+    """Who has trained how much of it; not part of the digest"""
     control: ControlState = field(default=NO_CONTROL, repr=False)
 
     @cached_property

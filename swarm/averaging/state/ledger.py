@@ -45,9 +45,10 @@ from swarm.errors import PeerRefused
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 
 MIN_OPEN_CONTRIBUTIONS = 8
-"""contributions to failed proposals of one version that are kept at least; there are more where fragments are small"""
+"""At least this many contributions to failed proposals of one version are kept. There are more where fragments are
+small"""
 MAX_UNSETTLED = 1024
-"""contributions of which at least the tokens are remembered"""
+"""The most contributions of which at least the tokens are remembered"""
 
 
 @dataclass(frozen=True)
@@ -85,22 +86,22 @@ class Ledger:
         self.state = state
         self.has_drift = isinstance(work, Drift)
         self.pending_tokens = 0
-        """trained here, and in no commit yet"""
+        """The tokens that were trained here, and are in no commit yet"""
         self.num_discards = 0
-        """calls of `discard_drift`; the inner optimizer starts again after each"""
+        """The number of calls of `discard_drift`. The inner optimizer starts again after each"""
         self.moves_weights_at_once = isinstance(work, GradientAccumulator)
-        """working weights change together with the ledger: the next step of a `sync` run begins with its newest
-        version"""
+        """Whether the working weights change together with the ledger. The next step of a `sync` run begins with its
+        newest version"""
         self.contributes_at_boundary = self.moves_weights_at_once or (
             isinstance(work, Drift) and work.needs_training_thread
         )
         self.weights_lock = threading.RLock()
-        """held while working weights are written, so that no contribution has half of an inner step. AdamW of a large
-        fragment takes seconds on a CPU: only `contribute` and `write_pending_updates` wait for it"""
+        """This lock is held while working weights are written, so that no contribution has half of an inner step. AdamW
+        of a large fragment takes seconds on a CPU: only `contribute` and `write_pending_updates` wait for it"""
         self.lock = threading.RLock()
-        """held by each method; a caller holds it to make several changes at once"""
+        """Each method holds this lock. A caller holds it to make several changes at once"""
         self._tokens_lock = threading.Lock()
-        """separate from the ledger's lock, so that an inner step does not wait for its arithmetic"""
+        """This lock is separate from the ledger's lock, so that an inner step does not wait for its arithmetic"""
         self._work = work
         self.merge_base = merge_base
         if (base := merge_base(state)) is not state.weights:
@@ -111,12 +112,12 @@ class Ledger:
         kept = keep.max_own_contributions(state.weights.numel())
         self._max_open = max(MIN_OPEN_CONTRIBUTIONS, kept)
         self._absorbed: deque[SentContribution] = deque(maxlen=kept)
-        """contributions in commits of this history"""
+        """The contributions in commits of this history"""
         self._passed_over: deque[SentContribution] = deque(maxlen=kept)
-        """contributions to proposals that failed in this history. Others may have committed them after this peer was
-        cut off from them"""
+        """The contributions to proposals that failed in this history. Others may have committed them after this peer
+        was cut off from them"""
         self._unsettled: dict[str, OpenContribution] = {}
-        """all that was sent and is in no commit of this history, even if its values were dropped. A peer that has
+        """All that was sent and is in no commit of this history, even if its values were dropped. A peer that has
         missed a commit may join a hundred failing rounds before it hears of it"""
 
     @property

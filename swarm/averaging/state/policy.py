@@ -9,28 +9,28 @@ from collections.abc import Collection, Mapping, Sequence
 from swarm.config import AveragingConfig, RunConfig
 
 PARTS_PER_REDUCER = 4
-"""so that the result of a reducer's first part is sent while its last part still arrives"""
+"""A reducer has several parts, so that the result of its first part is sent while its last part still arrives"""
 MIN_PART_BLOCKS = 1024
 """128 kB at 4 bits; the messages of smaller parts would cost more than they gain"""
 MAX_PART_BLOCKS = 65_536
 """8 MB at 4 bits, 67 MB in `sync` runs: a reducer keeps a contribution of each member in memory while they arrive"""
 MAX_PARTS = 64
-"""of one round: each adds a hash and a signature to the commit"""
+"""The most parts of one round. Each adds a hash and a signature to the commit"""
 FEW_REDUCERS, MIN_BLOCKS_PER_REDUCER = 8, 64
 """More than 8 members reduce parts only if each gets at least 64 blocks (8 kB at 4 bits), because every member
 exchanges messages with every reducer. With 64 peers that all reduced a tiny fragment, a round had 8,000 messages and
 took 10 s on one machine that simulates them all; with 1,000 messages it takes 2 s"""
 MAX_MEMBERS = 64
-"""of one round: every member sends to every reducer, and the commit names all of them"""
+"""The most members of one round. Every member sends to every reducer, and the commit names all of them"""
 FEW_MEMBERS, MAX_CROWD_FACTOR = 16, 4.0
-"""see `crowd_factor`"""
+"""The constants of `crowd_factor`"""
 MIN_TIMED_ROUNDS = 3
-"""deadlines follow from the times of earlier rounds once there are this many"""
+"""Deadlines follow from the times of earlier rounds once there are this many"""
 MAX_WAIT_S = 600.0
-"""the longest wait for any step of a round"""
+"""The longest wait for any step of a round"""
 LONE_BITS = 8
 WEIGHT_CAP = 2.0
-"""a contribution weighs at most this many times the median, so that no peer dominates a round by claiming tokens"""
+"""A contribution weighs at most this many times the median, so that no peer dominates a round by claiming tokens"""
 
 
 def rendezvous_order(peers: Sequence[str], *, fragment: int, version: int) -> list[str]:

@@ -24,18 +24,18 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 
 RESULT_GROWTH = 8.0
-"""the limit, as a multiple of the usual size"""
+"""The limit, as a multiple of the usual size"""
 STEP_REACH = 32.0
-"""the limit after n inner steps, as a multiple of the learning rate times sqrt(n). Pure noise reaches about 3, and
+"""The limit after n inner steps, as a multiple of the learning rate times sqrt(n). Pure noise reaches about 3, and
 the whitened drift of a fine-tuning run has reached 14"""
 SIZE_DECAY = 0.75
-"""the usual size falls by at most this factor in a round"""
+"""The usual size falls by at most this factor in a round"""
 MAX_FEEDBACK_SHARE = 0.5
-"""a reducer discards error feedback that is larger than this share of the limit"""
+"""A reducer discards error feedback that is larger than this share of the limit"""
 EMPTY_RATIO = 1000.0
-"""a contribution is empty if it is this many times smaller than usual for its tokens"""
+"""A contribution is empty if it is this many times smaller than usual for its tokens"""
 TOLERATED = 2.0
-"""leaves room for the error feedback and for quantization"""
+"""This factor leaves room for the error feedback and for quantization"""
 
 
 def size_of(values: Vector) -> float:

@@ -29,28 +29,28 @@ from swarm.config import RunConfig
 from swarm.network.wire.records import OMITTED_IF_EMPTY, Digest, PeerIdText, Strict
 
 MAX_LISTED_PEERS = 64
-"""all of them fit into one round"""
+"""All of them fit into one round"""
 MISSED_ROUNDS = 3
-"""a seat ends after this many rounds in a row without work, and a place in the reserve after as many without answer"""
+"""A seat ends after this many rounds in a row without work, and a place in the reserve after as many without answer"""
 ARRIVAL_ROUNDS = 8
-"""time for a new member of the reserve to download the state"""
+"""The time for a new member of the reserve to download the state"""
 MIN_TERM_ROUNDS = 16
 """A state has the bytes of 16 results, so a shorter term would cost more to begin than to serve"""
 LEAVING_ROUNDS = 2
 """A trainer whose term has ended has this many rounds to hand in the rest of its drift"""
 DRAW_ROUNDS = 4
-"""rounds between two draws of the lottery for applicants"""
+"""The rounds between two draws of the lottery for applicants"""
 TRIAL_ROUNDS = 4
-"""over which the speed of a new trainer is measured"""
+"""The rounds over which the speed of a new trainer is measured"""
 LATER_TRIAL_ROUNDS = TRIAL_ROUNDS + LEAVING_ROUNDS + MAX_PASSES + 1
-"""the same after the first fragment. By then the seat of the peer that has lost in the first one has ended by itself"""
+"""The same after the first fragment. By then the seat of the peer that has lost in the first one has ended by itself"""
 TRIAL_MARGIN = 1.5
-"""a peer displaces a trainer only if it is this many times as fast"""
+"""A peer displaces a trainer only if it is this many times as fast"""
 MAX_TRIED = 16
 RETRY_ROUNDS = 64
-"""each time that these have passed, one peer that has lost its trial may try again"""
+"""Each time that these have passed, one peer that has lost its trial may try again"""
 MAX_AMOUNT = 2.0**50
-"""bounds the speeds and lengths of a roster, which may come from another peer"""
+"""Bounds the speeds and lengths of a roster, which may come from another peer"""
 
 Role = Literal["trainer", "reserve", "leaving"]
 _Rounds = Annotated[int, Field(ge=0, le=2**40)]
@@ -61,17 +61,18 @@ class Seat(Strict):
     peer_id: PeerIdText
     role: Role = "trainer"
     rounds: _Rounds = 0
-    """in this role"""
+    """The rounds in this role"""
     missed: _Rounds = 0
-    """rounds in a row in which it was not active"""
+    """The consecutive rounds in which it was not active"""
     was_active: bool = False
-    """in this role: a commit has used a trainer's work, or has the signature of a peer in the reserve"""
+    """Whether it was active in this role: a commit has used a trainer's work, or has the signature of a peer in the
+    reserve"""
     passed: Annotated[_Rounds, OMITTED_IF_EMPTY] = 0
-    """rounds since its last work that a trainer has signed, as it does on a slow uplink (slow_uploads.py)"""
+    """The rounds since its last work that a trainer has signed, as it does on a slow uplink (slow_uploads.py)"""
     speed: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
-    """a moving average of a trainer's supported tokens in a round as long as the newest one, if seats go by speed"""
+    """A moving average of a trainer's supported tokens in a round as long as the newest one, if seats go by speed"""
     waited: Annotated[_Amount, OMITTED_IF_EMPTY] = 0.0
-    """the time since its last work, in such rounds. What misses a round goes into the next one"""
+    """The time since its last work, in such rounds. What misses a round goes into the next one"""
 
     def after_round(self, *, is_active: bool, passes: bool = False, tokens: int = 0, length: float = 0.0) -> Seat:
         """The seat after one more round. `length`: of the round, as a multiple of the one before; 0 if speeds are not
@@ -97,17 +98,17 @@ class Seat(Strict):
 
 class Roster(Strict):
     seats: Annotated[list[Seat], Field(max_length=MAX_LISTED_PEERS)]
-    """within each role, the peer that has had it longest comes first"""
+    """Within each role, the peer that has had it longest comes first"""
     seeds: Annotated[list[Digest], Field(min_length=1, max_length=2)]
-    """of the last two draws: digests of states, which nobody knew before"""
+    """The seeds of the last two draws. They are digests of states, which nobody knew before"""
     rounds: _Rounds = 0
-    """since the roster was formed"""
+    """The rounds since the roster was formed"""
     by_speed: Annotated[bool, OMITTED_IF_EMPTY] = False
     """False: seats rotate, and the following fields are empty"""
     vacant_rounds: Annotated[_Rounds, OMITTED_IF_EMPTY] = 0
-    """rounds in a row with an open place to which nobody was admitted"""
+    """The consecutive rounds with an open place to which nobody was admitted"""
     tried: Annotated[list[PeerIdText], Field(max_length=MAX_TRIED), OMITTED_IF_EMPTY] = []
-    """peers that have lost a trial, the earliest first"""
+    """Peers that have lost a trial, the earliest first"""
 
     @property
     def peers(self) -> list[str]:
@@ -155,17 +156,17 @@ class RoundOutcome:
     """What a roster depends on, of one commit."""
 
     base: str
-    """digest of the state before it"""
+    """The digest of the state before it"""
     signers: Collection[str]
     workers: Collection[str]
-    """contributors whose work was used and is not negligible"""
+    """The contributors whose work was used and is not negligible"""
     endorsed: Sequence[str]
-    """applicants that more than half of the committee has endorsed, or of the workers if there is no roster yet"""
+    """The applicants that more than half of the committee has endorsed, or of the workers if there is no roster yet"""
     tokens: Mapping[str, int] = field(default_factory=dict)
-    """supported tokens of the workers"""
+    """The supported tokens of the workers"""
     fragment: int = 0
     rotates: bool = False
-    """see `Seating`"""
+    """The value of `Seating.rotates`"""
 
 
 def reserve_places(seats: int) -> int:

@@ -21,9 +21,9 @@ from swarm.averaging.state.contributor_history import ContributorHistory
 
 class Limits(NamedTuple):
     critical_peers: float
-    """critical batch size, in batches of one peer: the speed-up approaches this value plus one"""
+    """The critical batch size, in batches of one peer. The speed-up approaches this value plus one"""
     round_share: float
-    """a round that covers this share of the run gains nothing from several peers"""
+    """A round that covers this share of the run gains nothing from several peers"""
 
     def speed_up(self, peers: float) -> float:
         """Progress of a swarm with parallelism `peers` and short rounds, as a multiple of that of its fastest peer."""

@@ -42,7 +42,7 @@ _UNKNOWN = -1
 class _Base:
     stored: Sequence[Vector]
     name: str
-    """Of the file, for the user"""
+    """The name of the file, for the user"""
     has_changed: bool = False
 
 

@@ -40,9 +40,9 @@ class StateStore:
         """Whether a state keeps reading its checkpoint and the results since, instead of loading them"""
         self.shifts = ShiftBuffers()
         self.transient = Scratch(self._spool, memory_bytes=ROUND_BUFFER_BYTES if retention.in_files else math.inf)
-        """For the encoded parts of a round in progress"""
+        """The space for the encoded parts of a round in progress"""
         self.lasting = Scratch(self._spool, memory_bytes=0 if retention.in_files else math.inf)
-        """For what is kept until later rounds"""
+        """The space for what is kept until later rounds"""
         self.shortest_lone_round_s = 0.0
         """A lone peer opens no round by the clock sooner than this, since it would only wear the disk"""
 

@@ -22,11 +22,11 @@ WINDOW_VALUES = 3 * 2**16
 """Values that are processed together. A window consists of whole blocks, and of whole chunks of a state. It is
 below `malloc.LARGE_BYTES`, because clearing new pages would take several times as long as the arithmetic"""
 LONG_READ_WINDOWS = 16
-"""For reads with a high fixed cost"""
+"""The windows that are read together where a read has a high fixed cost"""
 ANY_WINDOWS = 2**20
 """For a vector that reads any range at once, so that nothing is copied from window to window"""
 SMALL_VALUES = averaging_memory.SMALL_VALUES
-"""So few values are read at once and kept, instead of being read again by each pass"""
+"""Up to this many values are read at once and kept, instead of being read again by each pass"""
 
 
 @dataclass(frozen=True, eq=False)

@@ -23,13 +23,14 @@ from swarm.averaging.state.layout import FragmentLayout, Slot
 from swarm.averaging.state.vectors import LazyVector, Vector
 
 WHITENED_COLUMNS, NARROW_COLUMNS = 512, 48
-"""the most columns that are whitened together; the time per value grows with this number"""
+"""The most columns that are whitened together; the time per value grows with this number"""
 GRAM_VALUES = 2**15
-"""small Gram matrices are decomposed in stacks of this size, since calls would take longer than the arithmetic"""
+"""Small Gram matrices are decomposed in stacks of this size, since calls would take longer than the arithmetic"""
 SMALL_VALUES, SAMPLED_ROWS = 2**16, 61
-"""in a larger matrix, every 61st row is read to see whether most are zero"""
+"""In a larger matrix, every 61st row is read to see whether most are zero"""
 DAMPING = 0.01
-"""added to each squared singular value, as a share of their mean: directions in which nothing was learned stay small"""
+"""This is added to each squared singular value, as a share of their mean, so that directions in which nothing was
+learned stay small"""
 
 
 class Whitening(NamedTuple):

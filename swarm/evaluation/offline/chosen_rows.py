@@ -25,7 +25,7 @@ from swarm.evaluation.validation_set import answer_limit, held_out_examples, hel
 from swarm.inference.opened_model import OpenedModel
 
 LONGEST_WINDOW = 1_024
-"""For a model that is not from a run"""
+"""The longest window of a model that is not from a run"""
 OnProgress = Callable[[str, int, int], None]
 
 

@@ -32,7 +32,7 @@ from swarm.launch.chosen_text import choose_text
 
 OPENING_CHARS = 2_000
 MAX_SEARCHED_ROWS = 200_000
-"""Of each training source, for copies of the given rows"""
+"""The most rows of each training source that are searched for copies of the given rows"""
 _MARKS_OF_WORDING = ("shown_text", "data_values")
 
 

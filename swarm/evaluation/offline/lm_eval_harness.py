@@ -28,9 +28,9 @@ def run_lm_eval(
     as_chat: bool = False,
     system_prompt: str = "",
 ) -> dict[str, dict[str, float]]:
-    """task -> metric -> value, as the harness names them. `limit`: number of examples of each task. `base`: the
-    model to which the adapters in `folder` belong, if they do not name it. `as_chat`: questions and few-shot examples
-    are turns in the tokenizer's chat template, after the `system_prompt`.
+    """Return the values by task and metric, as the harness names them. `limit`: number of examples of each task.
+    `base`: the model to which the adapters in `folder` belong, if they do not name it. `as_chat`: questions and
+    few-shot examples are turns in the tokenizer's chat template, after the `system_prompt`.
 
     Raises ConfigError if the harness is not installed, does not know a task, or cannot run it.
     """

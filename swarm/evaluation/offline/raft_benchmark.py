@@ -31,7 +31,7 @@ FIELDS: Mapping[str, tuple[str, ...]] = {
     "tweet_eval_hate": ("Tweet",),
     "twitter_complaints": ("Tweet text",),
 }
-"""task -> its columns in the order in which prompts show them"""
+"""The columns of each task, in the order in which prompts show them"""
 TASKS = tuple(FIELDS)
 LABEL, UNLABELED = "Label", "Unlabeled"
 
@@ -47,7 +47,7 @@ OVERLAP = (
 @dataclass(frozen=True)
 class RaftRow:
     text: str
-    """lines of the form `Field: value`"""
+    """Lines of the form `Field: value`"""
     label: str
 
 
@@ -55,11 +55,11 @@ class RaftRow:
 class RaftTask:
     name: str
     rows: tuple[RaftRow, ...]
-    """in the order of the data set"""
+    """The rows, in the order of the data set"""
     labels: tuple[str, ...]
-    """all labels of the task, in their order"""
+    """All labels of the task, in their order"""
     instructions: str = ""
-    """as published; empty if the file with them is missing"""
+    """The published instructions, or an empty string if the file with them is missing"""
 
 
 @dataclass(frozen=True)

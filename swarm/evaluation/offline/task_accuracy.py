@@ -26,14 +26,14 @@ class Score:
     name: str
     questions: int
     quasi_exact_match: float
-    """fraction of the answers that are right"""
+    """The fraction of the answers that are right"""
     macro_f1: float
     shortened: int = 0
-    """number of prompts that were too long for the model, so that examples were left out"""
+    """The number of prompts that were too long for the model, so that examples were left out"""
     reward: float | None = None
-    """mean reward, if that gives partial credit"""
+    """The mean reward, if that gives partial credit"""
     chrf: float | None = None
-    """mean overlap from 0 to 100, if the answers are free text"""
+    """The mean overlap from 0 to 100, if the answers are free text"""
 
 
 def ask_raft(

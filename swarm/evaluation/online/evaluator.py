@@ -53,11 +53,12 @@ POLL_S = 0.1
 KEPT_MEASUREMENTS = 16
 """The scorecard may be that of the best checkpoint, which was measured several validations ago"""
 CACHE_SHARE = 0.5
-"""Of the free memory, for the keys and values of generated answers"""
+"""The share of the free memory for the keys and values of generated answers"""
 BLOCKING_LOSS_SHARE = 0.5
-"""Of the first loss's time limit, if training has to wait for it and for each of its ten repetitions"""
+"""The share of the first loss's time limit, if training has to wait for it and for each of its ten repetitions"""
 READING_SHARE = 0.25
-"""Of the time for answers. The rest is for the prompts and the arithmetic, since an unfinished batch yields nothing"""
+"""The share of the time for answers. The rest is for the prompts and the arithmetic, since an unfinished batch yields
+nothing"""
 NOT_GENERATED = "skipped generating answers, since each token would read all weights again; see swarm evaluate"
 
 

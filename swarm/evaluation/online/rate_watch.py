@@ -27,7 +27,8 @@ STRICT_LEVEL = 0.01
 HARMFUL_NATS = 0.25
 """A rise of the general loss that is harm unless the held-out loss has fallen"""
 WATCHED_SHARE = 0.5
-"""Of the run. Discarded tokens are not trained again, so a later rollback would leave too few"""
+"""The share of the run that is watched. Discarded tokens are not trained again, so a later rollback would leave too
+few"""
 MAX_CUTS = 3
 
 

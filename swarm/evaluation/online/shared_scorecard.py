@@ -58,7 +58,7 @@ class SharedScorecard:
         """An owner that trains nothing measures only if no friend does"""
         self._tips: Sequence[Tip | None] = ()
         self._own_rows: str | None = None
-        """As in `Scorecard`; None until the rows are read"""
+        """The value that `Scorecard` describes, or None until the rows are read"""
         self._served: set[str] = set()
         peer.network.endpoint.register_handler("scorecard", self._on_request, rate=SCORECARD_CALLS)
 

@@ -35,9 +35,9 @@ PATIENCE_S = 180.0
 class SharedResult(Strict):
     result: Validation
     digests: Annotated[list[str], Field(max_length=MAX_FRAGMENTS)]
-    """of the states that were measured"""
+    """The digests of the states that were measured"""
     first: Validation | None = None
-    """usually of the original model; only sent to a peer that has no first result"""
+    """The first result, usually of the original model. It is only sent to a peer that has no first result"""
 
 
 class SharedValidation:

@@ -40,7 +40,7 @@ from swarm.train.state_weights import state_reader, unstored_state
 
 BASE_BYTES = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
 MEMORY_SHARE = 0.6
-"""Of the free memory, for weights"""
+"""The share of the free memory for weights"""
 WORD_FOR_WORD = "for lack of memory, only answers that match word for word are right; see swarm evaluate --compare"
 _Activations = dict[int, list[torch.Tensor]]
 

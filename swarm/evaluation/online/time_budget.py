@@ -12,11 +12,11 @@ from swarm.host import operations
 from swarm.units import format_count
 
 LOSS_SHARE = 0.007
-"""Of a run's duration, for the first held-out loss. Its rows are measured again after each tenth of the run"""
+"""The share of a run's duration for the first held-out loss. Its rows are measured again after each tenth of the run"""
 ANSWERS_SHARE = 0.025
 """The same for the original's answers. Those of a trained model usually take much less"""
 OPTIONAL_SHARE = 0.07
-"""Of the time so far. Beyond it, only what `should_score` guarantees and the loss are measured"""
+"""A share of the time so far. Beyond it, only what `should_score` guarantees and the loss are measured"""
 TOTAL_SHARE = 0.13
 """The scorecard gets what remains of this share"""
 SCORED_PARTS = 4

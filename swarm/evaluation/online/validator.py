@@ -56,15 +56,15 @@ from swarm.train.trainer import Trainer, lower_thread_priority
 from swarm.units import format_bytes
 
 EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.01, 20.0
-"""for measurements between two milestones"""
+"""The share of the time and the shortest pause for measurements between two milestones"""
 SAMPLE_TIME_SHARE, SAMPLES_S = 0.015, 3.0
-"""samples that are not scored get this share of the time, and this many seconds more"""
+"""Samples that are not scored get this share of the time, and this many seconds more"""
 SHOWN_PROMPT_CHARS, SHOWN_ANSWER_CHARS, POLL_S = 200, 1_000, 0.25
 BEST_BYTES_PER_S = 50e3
-"""limits how often a measurement between two milestones writes a best checkpoint: 4.3 GB a day"""
+"""This rate limits how often a measurement between two milestones writes a best checkpoint. It makes 4.3 GB a day"""
 MAX_WAITING_BYTES = 1_000_000_000
 BACKLOG_S, ABANDON_S = 20.0, 30.0
-"""timeouts: for pending milestones after training, and for the thread when closing"""
+"""The timeouts for pending milestones after training, and for the thread when closing"""
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class _Abandoned(Exception):
 class _ValidatedStates(NamedTuple):
     states: list[GlobalState]
     time: float
-    """seconds since 1970"""
+    """The time in seconds since 1970"""
 
     @property
     def tokens(self) -> int:
@@ -90,7 +90,8 @@ class _ValidatedStates(NamedTuple):
 
     @property
     def is_in_first_rounds(self) -> bool:
-        """Only some fragments have had a round. A result would be taken for that of the untrained model."""
+        """Whether only some fragments have had a round. A result would then be taken for that of the untrained
+        model."""
         return not self.tokens and any(state.tokens for state in self.states)
 
 
@@ -159,7 +160,8 @@ class Validator:
         self._start = self._snapshot()
         self._milestone = self._milestone_of(self._start)
         self._waiting: deque[_ValidatedStates | None] = deque(maxlen=max(2, self._room - 1))
-        """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
+        """The milestones that are not measured yet. None stands for the newest weights, if there is no memory to keep
+        older ones"""
         self._shared = SharedValidation(peer.run, peer.network, peer.entry.store)
         peer.bus.listen(self._on_event)
         self._thread.start()

@@ -12,7 +12,7 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.home.run_store import RunStore
 
 OWN_TEXT_NOTE = "made-from.json"
-"""beside the chunks of the text that this peer adds"""
+"""This file is beside the chunks of the text that this peer adds"""
 NOT_READ = (
     "your text is not trained on or scored, since only peers with fragment 0 read text. To use it, start with more "
     "memory, or with --fragments 0:N --text-through-stages, which lets the peers with later fragments read it"

@@ -21,7 +21,7 @@ MANY_PASSES = 5
 """Passes over a text after which the user is warned. The warning is repeated whenever they have doubled"""
 
 TextStamps = Mapping[str, str]
-"""file name -> what changes with its content"""
+"""For each file's name, what changes with its content"""
 
 
 class TextWatch:

@@ -47,7 +47,7 @@ RECOVERED_STEPS = 500
 FIRST_PAUSE_S = 300.0
 LONGEST_PAUSE_S = 3600.0
 MAX_ROLLBACKS = 2
-"""To the same weights"""
+"""The most rollbacks to the same weights"""
 CHOOSE_AGAIN_S = 10.0
 SAVE_S = 60.0
 
@@ -150,7 +150,7 @@ class LossRecovery:
         self.error: SwarmError | None = None
         """Why this peer must stop"""
         self.health: Health | None = None
-        """For its status"""
+        """What this peer's status reports of the loss"""
         self._averager = averager
         self._context = averager.context
         self._schedule = schedule

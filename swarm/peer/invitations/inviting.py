@@ -76,7 +76,7 @@ class FriendMessage(NamedTuple):
     line: str
     details: list[str]
     sender_notes: list[str]
-    """not part of the message"""
+    """Notes for the sender, which are not part of the message"""
     attachment: Path | None
 
 

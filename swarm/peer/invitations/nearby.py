@@ -11,9 +11,10 @@ from swarm.network.transport.direct_streams import disconnect
 from swarm.network.wire.maddr import peer_id_of
 
 DIAL_FOR_S, DIAL_EVERY_S = 60.0, 1.0
-"""After an announcement. A link from before a change of address looks alive for some seconds"""
+"""How long and how often a peer is dialed after an announcement. A link from before a change of address looks alive for
+some seconds"""
 YIELD_S = 2.0
-"""the peer with the higher id waits this long, because dials that cross cost five seconds"""
+"""The peer with the higher id waits this long, because dials that cross cost five seconds"""
 MAX_NEARBY = 64
 
 

@@ -13,10 +13,10 @@ from swarm.network.wire.relay_address import through_relay
 from swarm.units import maddr_problem
 
 GROUP_RENDEZVOUS_FILE = RunStore.rendezvous.path.name
-"""a group keeps its rendezvous peers in the same way as a run"""
+"""A group keeps its rendezvous peers in the same way as a run"""
 MAX_RUN_FORWARDERS = 2
 MAX_STATUS_MADDR = 200
-"""characters; see `Maddr` in network/wire/records.py"""
+"""The most characters of an address (see `Maddr` in network/wire/records.py)"""
 
 
 class OwnForwarders:
@@ -26,9 +26,9 @@ class OwnForwarders:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._in_run: dict[str, str] = {}
-        """forwarder -> this peer's address through it"""
+        """This peer's address through each forwarder"""
         self.has_rendezvous = False
-        """a rendezvous peer was connected at the last update"""
+        """Whether a rendezvous peer was connected at the last update"""
 
     @property
     def maddrs(self) -> list[str]:

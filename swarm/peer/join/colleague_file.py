@@ -6,7 +6,7 @@ from swarm.averaging.commits.colleagues import Colleagues
 from swarm.home.run_store import RunStore
 
 WRITE_PAUSE_S = 10.0
-"""in a large swarm every commit has new contributors"""
+"""In a large swarm, every commit has new contributors"""
 
 
 def load_colleagues(store: RunStore) -> list[str]:

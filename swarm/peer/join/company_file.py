@@ -19,7 +19,7 @@ from swarm.network.wire.records import MAX_COMPANY, PeerIdText, PeerName, Strict
 from swarm.units import format_names
 
 NAME_BYTES = 24
-"""Of a peer's name in that of its empty file. Windows limits the length of a path"""
+"""The most bytes of a peer's name in that of its empty file. Windows limits the length of a path"""
 _NEWCOMER = re.compile(r"([1-9A-HJ-NP-Za-km-z]{20,80})\.((?:[0-9a-f]{2}){0,40})")
 
 

@@ -59,7 +59,7 @@ MAX_TEMPLATES_BYTES = 2_000_000
 SENDERS_TRIED = 8
 
 HeldTensors = Callable[[int], Mapping[str, torch.Tensor]]
-"""fragment -> its tensors in this peer's memory, by name; none if it is not held"""
+"""Returns a fragment's tensors in this peer's memory by name, or none if it is not held"""
 
 
 def tensors_by_fragment(held: HeldModel) -> dict[int, Mapping[str, torch.Tensor]]:

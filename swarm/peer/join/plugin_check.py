@@ -46,7 +46,7 @@ def check_plugins(run: RunConfig) -> None:
 
 
 def _digests(run: RunConfig) -> dict[plugins.Kind, str]:
-    """By kind of plug-in. An inner optimizer has none, since its results stay with its peer."""
+    """Compute the digest of each kind of plug-in. An inner optimizer has none, since its results stay with its peer."""
     check_plugin_names(run)
     trials: dict[plugins.Kind, Callable[[RunConfig], Iterator[torch.Tensor]]] = {}
     names = plugin_names(run)

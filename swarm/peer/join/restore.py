@@ -42,14 +42,15 @@ class LocalWeights:
     """The weights with which a peer arrives. Mappings with numbers as keys have the fragments that it holds."""
 
     fragments: Sequence[FragmentSpec]
-    """all of the run"""
+    """All fragments of the run"""
     parameters: Mapping[str, torch.nn.Parameter]
     states: dict[int, GlobalState]
-    """at version 0. `restore_state` empties it: the averager has the states, and frees each with its first round"""
+    """The states at version 0. `restore_state` empties this field: the averager has the states, and frees each with its
+    first round"""
     valid_starts: Mapping[int, bool]
-    """whether each of `states` is the run's initial state"""
+    """Whether each of `states` is the run's initial state"""
     spares_fit: bool = True
-    """whether there is memory to keep spare copies up to date"""
+    """Whether there is memory to keep spare copies up to date"""
     saved: checkpoint.Checkpoint | None = None
     """The newest checkpoint, if it has been opened already. `restore_state` empties it too"""
     initial_model: InitialModel | None = None
@@ -60,11 +61,11 @@ class LocalWeights:
 class RestoredState:
     averager: Averager
     summary: str
-    """how far the model is and where it comes from; on a second line, for `-v`, the versions"""
+    """How far the model is and where it comes from; on a second line, for `-v`, the versions"""
     stream_position: dict[str, Any] = field(default_factory=dict)
-    """where this peer was in its text"""
+    """Where this peer was in its text"""
     paused: PausedState | None = None
-    """None in `sync` runs, which have neither drift nor inner optimizers"""
+    """What a clean stop has saved. It is None in `sync` runs, which have neither drift nor inner optimizers"""
     saved_tokens: int = 0
     """The progress of the checkpoint that the peer has started from"""
 

@@ -42,13 +42,13 @@ NOT_KNOWN = "whether you started this run yourself is not known, since its folde
 @dataclass(frozen=True)
 class RunChoice:
     run: RunConfig | None
-    """None: the run is found in the swarm"""
+    """The run, or None if it is found in the swarm"""
     base_folder: str | None
-    """where this computer has the frozen base model, as far as the command line and the run file say"""
+    """Where this computer has the frozen base model, as far as the command line and the run file say"""
     plan: HoldingPlan | None = None
-    """which fragments to hold; only for a new run that this peer trains"""
+    """The fragments to hold. Only a new run that this peer trains has a plan"""
     held: HeldModel | None = None
-    """those fragments at the start of the run; only for a new run"""
+    """Those fragments at the start of the run; only for a new run"""
 
 
 def resumed_run(config: PeerConfig, home: Home) -> RunConfig | None:

@@ -10,7 +10,7 @@ from swarm.home.saved_run import saved_run
 
 
 def store_role(store: RunStore, role: str) -> None:
-    """Raises HomeError."""
+    """Store the role with the run. Raises HomeError."""
     if role == "trainer":
         store.role.delete()
         return

@@ -19,7 +19,7 @@ lazy from swarm.network.network import Network
 
 SMALL_SWARM = 64
 LOOKED_S = 10.0
-"""a page that is open in a browser looks more often than this"""
+"""A page that is open in a browser looks more often than this"""
 
 
 class ContributorBook:
@@ -28,10 +28,10 @@ class ContributorBook:
         self._names = read_names(store)
         self._saved = self._names
         self._met: dict[str, str] = {}
-        """names of recently present peers, including those without credit so far"""
+        """The names of recently present peers, including those without credit so far"""
         self._credit = SwarmCredit(network.endpoint, network.directory, num_fragments)
         self._own: dict[int, Credit] = {}
-        """the credit of the held fragments, which outlasts the averager of a peer that has left"""
+        """The credit of the held fragments, which outlasts the averager of a peer that has left"""
         self._looked_at = float("-inf")
 
     def poll(self, view: RunView | None, statuses: Mapping[str, Status]) -> tuple[Credit, Mapping[str, str]]:

@@ -33,9 +33,9 @@ class ResultAgreement:
     """These three are as in `ResultExchange`"""
     total_tokens: int
     elapsed_s: float = 0.0
-    """Since this peer proposed its result"""
+    """The time since this peer proposed its result"""
     idle_s: float = 0.0
-    """Since it last took a result or served weights"""
+    """The time since it last took a result or served weights"""
     wants_all: bool = True
     """Whether it stores all fragments, and not only those that it has trained"""
     is_stopped: bool = False

@@ -144,7 +144,7 @@ class DeliveryObjectSource(ObjectSource):
             return self._blob(run, store, request.digest)
 
     def _blob(self, run: RunConfig, store: RunStore, digest: str) -> Blob:
-        """Raises OSError unless it has been offered."""
+        """Return an object of a delivery. Raises OSError unless it has been offered."""
         if (blob := self._in_memory.get(run.run_id, {}).get(digest)) is not None:
             return blob
         objects = RunObjects(store)

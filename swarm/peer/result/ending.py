@@ -55,7 +55,8 @@ REPEATED_ACTIONS = frozenset({Action.EXCHANGE, Action.FETCH, Action.SIGN})
 @dataclass(frozen=True)
 class EndingView:
     agreement: ResultAgreement | None
-    """None until this peer has proposed a result, which a peer without a seat never does"""
+    """The state of the agreement. It is None until this peer has proposed a result, which a peer without a seat never
+    does"""
     has_returned: bool = False
     """It has started with a stored result that others may need"""
     is_patient: bool = False

@@ -215,7 +215,7 @@ class Handover:
         return self._weights.find(result.final), self._weights.find(result.best).states
 
     def _download(self, shape: StateShape, digest: str, file: InFile) -> GlobalState:
-        """Raises StateError and OSError."""
+        """Download one state of a result. Raises StateError and OSError."""
         is_large = self._weights.is_large
 
         async def attempt() -> GlobalState:

@@ -70,7 +70,7 @@ class ResultExchange:
         return {}, _encode(own)
 
     def _note(self, peer_id: str, body: bytes, *, told: RunResult | None) -> None:
-        """Raises BadMessage."""
+        """Record the result that a peer offers. Raises BadMessage."""
         keep = self.partners().keys() | {peer_id}
         if told is not None:
             self.told = {**{key: one for key, one in self.told.items() if key in keep}, peer_id: told}

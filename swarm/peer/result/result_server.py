@@ -29,7 +29,7 @@ class ResultServer(RunView):
     def __init__(self, context: RoundContext, final: Checkpoint, best: Sequence[GlobalState]) -> None:
         self.context = context
         self.duty: Duty = "training"
-        """As in the peer's status"""
+        """The duty that the peer's status reports"""
         self._held = HeldFragments(context)
         """It stays empty, since this peer takes part in no round."""
         self._held.is_serving = True

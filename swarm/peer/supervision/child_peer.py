@@ -19,9 +19,9 @@ from swarm.peer.supervision import restart
 from swarm.peer.supervision.peer_signals import Stop
 
 READY_VARIABLE = "STARTED_BY_SWARM_WITH_READY_FILE"
-"""set for the child, which creates this file once it is in the swarm"""
+"""This variable is set for the child, which creates this file once it is in the swarm"""
 CRASH_CODES = range(0xC0000000, 0x100000000)
-"""exit codes with which Windows ends a process that has had no chance to say why"""
+"""The exit codes with which Windows ends a process that has had no chance to say why"""
 
 
 def run_as_child(config: PeerConfig) -> int:

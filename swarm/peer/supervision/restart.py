@@ -26,21 +26,22 @@ lazy from swarm.features import run_callbacks
 PRELOADED_MODULES = ("swarm.peer.model_participant",)
 """The modules that the core of a peer needs. They import torch, transformers and hivemind."""
 PAUSED = 75
-"""exit code of a peer that has left for a pause"""
+"""The exit code of a peer that has left for a pause"""
 DONE, USAGE, STOPPED_NOW = 0, 2, 130
 FINAL_CODES = DONE, USAGE, STOPPED_NOW, NotAdmitted.exit_code
-"""exit codes after which a peer is not started again"""
+"""The exit codes after which a peer is not started again"""
 FORWARDED = (*STOPS, *STACK_SIGNALS)
-"""signals that this process passes on to the peer"""
+"""The signals that this process passes on to the peer"""
 PAUSE_S, MAX_PAUSE_S = 0.1, 60.0
-"""first and longest delay before a restart; it doubles with each consecutive early exit"""
+"""The first and the longest delay before a restart. It doubles with each consecutive early exit"""
 EARLY_S = 60.0
-"""a peer that exits within this time counts as an early exit"""
+"""A peer that exits within this time counts as an early exit"""
 SUPERVISOR_POLL_S = 1.0
-"""interval at which signals are polled, and at which the peer checks that its supervisor is alive"""
+"""The interval at which signals are polled, and at which the peer checks that its supervisor is alive"""
 
 PARENT_VARIABLE = "SWARM_PARENT_PID"
-"""ids of processes with which the peer finishes, such as that of a user's program that calls the Python API"""
+"""This variable has the ids of processes with which the peer finishes, such as that of a user's program that calls the
+Python API"""
 FOLLOWING_VARIABLE, STOPPED_BY_USER = "SWARM_FOLLOWING", 76
 """With this variable, which `swarm follow` sets, a peer that was told to stop has this exit code instead of 0"""
 

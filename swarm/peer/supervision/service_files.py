@@ -21,9 +21,9 @@ SERVICE_START_S, SERVICE_RESTART_S = 240, 30
 LAUNCHD_STOP_S = 7 * 86_400
 """In effect no limit: a stop takes as long as it advances, and the peer ends one that stands still"""
 PASSED_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "XDG_CACHE_HOME", "CUDA_VISIBLE_DEVICES")
-"""a service does not inherit the shell's environment. HF_TOKEN is left out, since a service file is no place for it"""
+"""A service does not inherit the shell's environment. HF_TOKEN is left out, since a service file is no place for it"""
 NETWORK_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
-"""also in lower case"""
+"""These variables count in lower case too"""
 
 
 @dataclass(frozen=True)

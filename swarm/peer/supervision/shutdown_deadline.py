@@ -14,7 +14,7 @@ SHUTDOWN_DEADLINE_S = operations.STALL_S
 """Counts from the last progress of any operation"""
 RESCUE_S = 60.0
 POLLS = 10
-"""Within either time"""
+"""The number of polls within either time"""
 
 
 def run_or_exit(
