@@ -1,17 +1,26 @@
 """The rows on which `swarm evaluate` asks or compares models: the held-out ones of a run, or those of a file."""
 
+import contextlib
 import dataclasses
-from collections.abc import Callable, Mapping
+import json
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from swarm.checkpoint.scores.scorecard import Scorecard
 from swarm.config import SourceConfig
+from swarm.config.data import SourceWithColumns
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import Reward, RewardError
-from swarm.errors import ConfigError
+from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.row_reader import COLUMNS
+from swarm.data.sources.shards import find_eval_shards, find_shards
+from swarm.data.text.chat_rows import as_json
+from swarm.errors import ConfigError, SwarmError
+from swarm.evaluation.accepted_answers import SEARCHED_ROWS
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Dataset, Row, Subset, make_dataset, spread, translate_dataset
 from swarm.evaluation.generation import context_length
@@ -20,7 +29,6 @@ from swarm.evaluation.metrics import row_scores
 from swarm.evaluation.offline import task_accuracy
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.evaluation.offline.given_text import GivenText
-from swarm.evaluation.offline.row_columns import with_columns
 from swarm.evaluation.validation_set import answer_limit, held_out_examples, held_out_sequences
 from swarm.inference.opened_model import OpenedModel
 
@@ -180,3 +188,33 @@ class ChosenRows:
             why = f"they are longer than the model's {length:,} tokens, or its chat template refuses them"
             self.warn(CardNote(f"{left_out:,} of {total:,} rows are left out: {why}"))
         return dataset
+
+
+def with_columns(rows: list[Row], source: SourceConfig, files: LocalFiles | None) -> list[Row]:
+    """Give rows the columns of their files, which a user's metric reads. A sample keeps only what is learned.
+
+    They get the keys `row` and `has_messages`, as far as their files are on this machine or on the hub."""
+    wanted, found = {_key(row) for row in rows if "row" not in row}, dict[str, Row]()
+    with contextlib.suppress(SwarmError):
+        for key, cells in _cells(source, files) if wanted else ():
+            if key in wanted:
+                found.setdefault(key, cells)
+            if len(found) == len(wanted):
+                break
+    return [{**row, **found.get(_key(row), {})} for row in rows]
+
+
+def _key(row: Row) -> str:
+    """Return the name of a task's sample, or the text of a chat's."""
+    return row.get("sample") or as_json({key: value for key, value in row.items() if key != "accepted"})
+
+
+def _cells(source: SourceConfig, files: LocalFiles | None) -> Iterator[tuple[str, Row]]:
+    if isinstance(files, SharedFiles) and (files := files.local) is None and source.hub is None:
+        return
+    source = SourceWithColumns(**vars(source))
+    shards = find_eval_shards(source, files=files) or find_shards(source, files=files)
+    samples = (sample for shard in shards for sample in shard.samples() if sample.prompt == COLUMNS)
+    for sample in islice(samples, SEARCHED_ROWS if source.streaming else None):
+        cells = json.loads(sample.text)
+        yield cells.pop("key"), cells

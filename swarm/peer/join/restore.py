@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.context import RoundContext
 from swarm.averaging.spares.initial_model import InitialModel
 from swarm.averaging.spares.last_holders import UNKNOWN_HOLDER, Holder
@@ -28,13 +29,15 @@ from swarm.host.hardware.stay_awake import stay_awake
 from swarm.host.spool import SCRATCH_PREFIX, DiskSpool
 from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
-from swarm.peer.join.colleague_file import load_colleagues, save_colleagues_forever
 from swarm.peer.join.company_file import load_holders
 from swarm.peer.reports.stage_map import format_stage
 from swarm.store.garbage import RunObjects, copies_budget_bytes
 from swarm.store.models import Wanted, newest_model
 from swarm.store.state_file import file_bytes
 from swarm.units import format_count
+
+COLLEAGUES_PAUSE_S = 10.0
+"""The pause between two writes of the colleagues. In a large swarm, every commit has new contributors"""
 
 
 @dataclass(frozen=True)
@@ -185,3 +188,17 @@ def restore_state(
     model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"
     summary = f"{model}: {origin}{one}\nversions of the fragments: {versions}"
     return RestoredState(averager, summary, position, paused, saved_tokens)
+
+
+def load_colleagues(store: RunStore) -> list[str]:
+    return store.colleagues.read_words()
+
+
+async def save_colleagues_forever(store: RunStore, colleagues: Colleagues) -> None:
+    """Keep the peers that have trained with this one in the run's folder."""
+    colleagues.has_grown.clear()  # those that it has now came from the file
+    while True:
+        await colleagues.has_grown.wait()
+        colleagues.has_grown.clear()
+        await asyncio.to_thread(store.colleagues.write_soon, "\n".join(colleagues))
+        await asyncio.sleep(COLLEAGUES_PAUSE_S)

@@ -73,10 +73,13 @@ class ResultExchange:
         """Record the result that a peer offers. Raises BadMessage."""
         keep = self.partners().keys() | {peer_id}
         if told is not None:
-            self.told = {**{key: one for key, one in self.told.items() if key in keep}, peer_id: told}
+            kept = {key: one for key, one in self.told.items() if key in keep}
+            self.told = kept | {peer_id: told}
         if body:
             offers = {key: one for key, one in self.offers.items() if key in keep or one.signature}
-            self.offers = dict([*{**offers, peer_id: parse_result(body, self._run)}.items()][-2 * MAX_PARTNERS :])
+            offers[peer_id] = parse_result(body, self._run)
+            newest = list(offers.items())[-2 * MAX_PARTNERS :]
+            self.offers = dict(newest)
 
 
 def _encode(result: RunResult | None) -> bytes:

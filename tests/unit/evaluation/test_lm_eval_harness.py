@@ -10,7 +10,7 @@ import pytest
 
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.errors import ConfigError
-from swarm.evaluation.offline import harness_replies
+from swarm.evaluation.offline import lm_eval_harness
 from swarm.evaluation.offline.lm_eval_harness import run_lm_eval
 from tests.unit.data.chat_support import trl_tokenizer
 
@@ -51,8 +51,8 @@ def installed(monkeypatch: pytest.MonkeyPatch, does: Any) -> None:
     """A stand-in for lm_eval 0.4.13, which is not installed where these tests run."""
     monkeypatch.setitem(sys.modules, "lm_eval", types.SimpleNamespace(simple_evaluate=does))
     monkeypatch.setitem(sys.modules, "lm_eval.models.huggingface", types.SimpleNamespace(HFLM=Model))
-    monkeypatch.setitem(vars(harness_replies), "normalize_gen_kwargs", lambda options, default: options)
-    monkeypatch.setitem(vars(harness_replies), "postprocess_generated_text", cut)
+    monkeypatch.setitem(vars(lm_eval_harness), "normalize_gen_kwargs", lambda options, default: options)
+    monkeypatch.setitem(vars(lm_eval_harness), "postprocess_generated_text", cut)
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import random
 from simulators.faults.loop import play
 from swarm.averaging.commits.colleagues import MAX_COLLEAGUES, Colleagues
 from swarm.home.run_store import RunStore
-from swarm.peer.join.colleague_file import WRITE_PAUSE_S, load_colleagues, save_colleagues_forever
+from swarm.peer.join.restore import COLLEAGUES_PAUSE_S, load_colleagues, save_colleagues_forever
 
 
 def test_the_first_one_is_saved_at_once_and_the_most_recent_ones_are_kept(tmp_path):
@@ -20,7 +20,7 @@ def test_the_first_one_is_saved_at_once_and_the_most_recent_ones_are_kept(tmp_pa
         assert load_colleagues(RunStore(tmp_path)) == ["a", "b"]
         colleagues.add(crowd[2:])
         colleagues.add(["a", crowd[0]])
-        await asyncio.sleep(WRITE_PAUSE_S)
+        await asyncio.sleep(COLLEAGUES_PAUSE_S)
         assert load_colleagues(RunStore(tmp_path)) == [*crowd[2:], "a", crowd[0]]
         saving.cancel()
 
