@@ -58,7 +58,8 @@ class _CatchUpState:
 class CommitFollower:
     def __init__(self, context: RoundContext, synchronizer: Synchronizer, latecomers: Latecomers) -> None:
         self._latecomers = latecomers
-        self._context, self._synchronizer = context, synchronizer
+        self._context = context
+        self._synchronizer = synchronizer
         self._catch_up_states: WeakKeyDictionary[FragmentAverager, _CatchUpState] = WeakKeyDictionary()
 
     def on_tip(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
@@ -95,7 +96,8 @@ class CommitFollower:
         return exclusion is not None and asyncio.get_running_loop().time() <= exclusion.until
 
     def _exclude(self, fragment: FragmentAverager, peer_id: str) -> None:
-        record, here = self._catch_up_state(fragment), fragment.ledger.state.digest
+        record = self._catch_up_state(fragment)
+        here = fragment.ledger.state.digest
         now = asyncio.get_running_loop().time()
         record.excluded = {key: old for key, old in record.excluded.items() if now < old.until + MAX_DISTRUST_S}
         last = record.excluded.get(peer_id)
@@ -134,7 +136,8 @@ class CommitFollower:
 
     def _is_news(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
         """Whether this peer may have to move to this tip, and has not refused it just now."""
-        applier, until = fragment.applier, self._catch_up_state(fragment).refused_until.get((peer_id, tip.digest), 0.0)
+        applier = fragment.applier
+        until = self._catch_up_state(fragment).refused_until.get((peer_id, tip.digest), 0.0)
         was_refused = asyncio.get_running_loop().time() < until
         if self._synchronizer.is_downloading_from(applier, [peer_id]):
             return False
@@ -167,21 +170,24 @@ class CommitFollower:
             log.info("fragment %d: cannot follow %s yet: %s", fragment.index, peer_id[-6:], error)
 
     def _refuse(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
-        record, now = self._catch_up_state(fragment), asyncio.get_running_loop().time()
+        record = self._catch_up_state(fragment)
+        now = asyncio.get_running_loop().time()
         record.refused_until = {key: until for key, until in record.refused_until.items() if until > now}
         record.refused_until[peer_id, tip.digest] = now + REFUSED_S
 
     async def _catch_up(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Follow a peer by its commits. Returns False if a download is needed. Peers keep many more commits than
         results."""
-        clock, record = asyncio.get_running_loop().time, self._catch_up_state(fragment)
+        clock = asyncio.get_running_loop().time
+        record = self._catch_up_state(fragment)
         began = clock()
         try:
             return not fragment.applier.is_damaged and await self._synchronizer.replayer.replay(
                 fragment.applier, peer_id
             )
         except PeerRefused:
-            here, (digest, at) = fragment.ledger.state.digest, record.catch_up_refused
+            here = fragment.ledger.state.digest
+            digest, at = record.catch_up_refused
             if digest == here and at < began:
                 return False
             record.catch_up_refused = here, clock()  # it may work the next time

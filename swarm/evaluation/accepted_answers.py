@@ -37,7 +37,8 @@ def rows_with_lists(source: SourceConfig, files: LocalFiles | None) -> Iterator[
     if source.format != "chat" or source.hub is not None:
         return
     with contextlib.suppress(SwarmError):
-        source, limit = replace(source, format="prompts"), FIRST_ROWS
+        source = replace(source, format="prompts")
+        limit = FIRST_ROWS
         shards = find_eval_shards(source, files=files) or find_shards(source, files=files)
         rows = (json.loads(sample.text) for shard in shards for sample in shard.samples() if sample.text)
         for number, row in enumerate(rows):

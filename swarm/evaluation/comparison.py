@@ -48,7 +48,8 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
         sizes = [sum(target_bytes(row, tokenizer) for row in rows) for tokenizer, rows in both]
         scores += compared_score("loss per byte", old, new, "loss", sizes)
     if run is not None and (loss := loss_of(run)) != CROSS_ENTROPY and common.losses and targets[0] == targets[1]:
-        old, new = row_scores(before, common, loss, before), row_scores(after, used, loss, before)
+        old = row_scores(before, common, loss, before)
+        new = row_scores(after, used, loss, before)
         scores += compared_score(
             f"{run.all_phases()[-1].objective} loss", old, new, "loss", [loss_terms(after, used, loss)] * 2
         )
@@ -88,7 +89,8 @@ def compared_score(
     """Compare two models on one metric, as a list of one score. Empty without finite values. `totals`: what the sums of
     both models are divided by; by default the rows."""
     values = paired(old if old[metric] else new, new, metric)
-    rows, is_share = len(values[1]), not totals and name not in ("reward", OVERLAP)
+    rows = len(values[1])
+    is_share = not totals and name not in ("reward", OVERLAP)
     means = [round(sum(one) / max(1, total), 4) for one, total in zip(values, totals or (rows, rows), strict=True)]
     if not rows or not all(map(math.isfinite, means)):
         return []
@@ -99,7 +101,8 @@ def compared_score(
 
 
 def _left_out(measured: Measurement, wanted: Subset, used: Subset) -> list[str]:
-    examples, unusable = measured.dataset.examples, measured.dataset.unusable
+    examples = measured.dataset.examples
+    unusable = measured.dataset.unusable
     scored, answered = ([index for index in one.answers if examples[index].is_scored] for one in (wanted, used))
     hint = "are left out for lack of time or memory; swarm evaluate --compare measures all"
     counts = [
@@ -144,7 +147,8 @@ def _samples(
     before: Measurement, after: Measurement, indices: list[int], *, has_degenerated: bool
 ) -> list[ComparedAnswers]:
     """Evenly spaced rows, not the best ones. If answers have degenerated, the first sample shows that."""
-    examples, chosen = after.dataset.examples, spread(indices, MAX_SAMPLES)
+    examples = after.dataset.examples
+    chosen = spread(indices, MAX_SAMPLES)
     if has_degenerated:
         had, has = (set[int]().union(*_defects(one, indices).values()) for one in (before, after))
         chosen = sorted(has - had)[:1] + chosen

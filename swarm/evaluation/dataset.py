@@ -203,7 +203,8 @@ def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Ex
         # An empty thought in the reference becomes part of the prompt, as with `enable_thinking=False`
         ends = range(min(OPENING_TOKENS, len(answer) - 1), 0, -1)
         end = next((end for end in ends if _EMPTY_THOUGHT.fullmatch(tokenizer.decode(list(answer[:end])))), 0)
-        prompt, answer = prompt + answer[:end], answer[end:]
+        prompt = prompt + answer[:end]
+        answer = answer[end:]
     limit = max(FEWEST_ANSWER_TOKENS, 2 * max(longest, len(answer)) + SPARE_TOKENS)
     if parser.may_think(prompt):
         limit += THOUGHT_TOKENS
@@ -214,7 +215,8 @@ def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Ex
 
 
 def _sequence(prompt: tuple[int, ...], answer: tuple[int, ...]) -> Batch:
-    given, length = len(prompt) - 1, len(prompt + answer)
+    given = len(prompt) - 1
+    length = len(prompt + answer)
     return Batch(torch.tensor([prompt + answer]), (((0, 1), (-given, length - 1)) if given else ((0, length),),))
 
 
@@ -229,7 +231,8 @@ def translate_dataset(
         if other is not None and other.length <= length:
             limit = max_tokens or (other if own.is_scored else own).max_tokens
             both.append((own, replace(other, is_scored=own.is_scored, is_free=own.is_free, max_tokens=limit)))
-    unusable, is_same = len(rows) - len(both), tokenizer.get_vocab() == dataset.tokenizer.get_vocab()
+    unusable = len(rows) - len(both)
+    is_same = tokenizer.get_vocab() == dataset.tokenizer.get_vocab()
     waiting = [one.sequences[0] for one in reversed(dataset.examples) if one.is_plain_text]
     while waiting:
         row = waiting.pop()

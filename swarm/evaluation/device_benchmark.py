@@ -43,7 +43,8 @@ def benchmark_device(device: torch.device) -> Iterator[tuple[str, str]]:
     for feature, problem in faults_of(device).items():
         yield "avoided", f"{feature}: {problem}"
     run = _run_of(*BENCHMARK_SHAPES["cpu" if device.type == "cpu" else "gpu"])
-    config, train = architecture(run), run.train
+    config = architecture(run)
+    train = run.train
     shape = f"Llama with {config.num_hidden_layers} layers of width {config.hidden_size}"
     tokens = torch.randint(config.vocab_size, (train.batch_sequences, train.sequence_length))
     yield "model", f"{shape}, {len(tokens)} x {train.sequence_length} tokens; {fastest_mode(run, device).description}"
@@ -69,8 +70,10 @@ def peer_step(run: RunConfig, device: torch.device) -> TrainingStep:
 
 def plain_step(model: Any) -> TrainingStep:
     """The usual loop around a model of transformers or PEFT: autocast, clipping and fused AdamW. It reads no loss."""
-    device, trained = model.device, [parameter for parameter in model.parameters() if parameter.requires_grad]
-    dtype, optimizer = fast_half_dtype(device), torch.optim.AdamW(trained, lr=BENCHMARK_RATE, fused=True)
+    device = model.device
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    dtype = fast_half_dtype(device)
+    optimizer = torch.optim.AdamW(trained, lr=BENCHMARK_RATE, fused=True)
     scaler = torch.GradScaler(device.type, enabled=dtype == torch.float16)
     model.train()
 
@@ -104,7 +107,8 @@ def _run_of(layers: int, width: int, vocabulary: int, sequences: int, length: in
 def _timed(make_step: Callable[[], TrainingStep], tokens: torch.Tensor, device: torch.device) -> str:
     if has_peak := has_own_memory(device):
         torch.accelerator.reset_peak_memory_stats(device.index)
-    step, seconds = make_step(), list[float]()
+    step = make_step()
+    seconds = list[float]()
     while len(seconds) <= WARM_UP_STEPS or sum(seconds) < TIMED_S:
         began = time.monotonic()
         step(tokens)

@@ -58,7 +58,8 @@ def generate_answers(
     """The greedy answer to each example. A prompt that leaves no room for an answer loses its beginning.
 
     `between` is called before each forward pass, and may raise to abort."""
-    length, tokens = context_length(model, prompt_format), 0.0
+    length = context_length(model, prompt_format)
+    tokens = 0.0
     prompt_format = replace(prompt_format, sequence_length=length + len(prompt_format.leading_ids))
     stops = _stop_ids(prompt_format)
     # batches are padded, and recurrent layers would read the padding
@@ -154,7 +155,8 @@ def _generate_alone(
     example: Example,
     between: Callable[[], None],
 ) -> SampledAnswer:
-    answer, temperature = SampledAnswer(), TEXT_TEMPERATURE if example.is_plain_text else 0.0
+    answer = SampledAnswer()
+    temperature = TEXT_TEMPERATURE if example.is_plain_text else 0.0
     sample = make_token_sampler(prompt_format, temperature=temperature, seed=sum(example.prompt))
 
     def choose(logits: torch.Tensor) -> int:

@@ -85,7 +85,8 @@ def make_held_out_batches(
                 run, tokenizer, vocabulary=vocabulary, objective=objective, sequences=sequences, files=files
             ).items()
         }
-    tokens, count = held_out_tokens(run, tokenizer, files=files), max(DEFAULT_ROWS_PER_SOURCE, sequences)
+    tokens = held_out_tokens(run, tokenizer, files=files)
+    count = max(DEFAULT_ROWS_PER_SOURCE, sequences)
     rows = held_out_windows(tokens, sequence_length=run.train.sequence_length, num_sequences_max=count)
     return {("data", CAUSAL): rows.slice_rows(slice(sequences))}
 

@@ -54,7 +54,8 @@ class Measurement:
 
     def overlap(self, index: int) -> float | None:
         """The chrF of an answer; None unless it is free text. A reference counts as far as an answer may be long."""
-        example, tokenizer = self.dataset.examples[index], self.dataset.tokenizer
+        example = self.dataset.examples[index]
+        tokenizer = self.dataset.tokenizer
         if not example.is_free:
             return None
         cut = [ids_to_text(tokenizer, text_to_ids(tokenizer, one)[: example.max_tokens]) for one in example.references]
@@ -80,7 +81,8 @@ class Measurement:
         """Add the missing outcomes of `subset`, in its order. `on_progress` is called before each forward pass, and may
         raise to abort. `may_abort`: whether that is expected, so that the first outcomes should come early. Raises
         SwarmError."""
-        examples, total = self.dataset.examples, sum(map(len, subset))
+        examples = self.dataset.examples
+        total = sum(map(len, subset))
         done = sum(map(len, self.covered(subset)))
 
         def between() -> None:

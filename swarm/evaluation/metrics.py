@@ -41,7 +41,8 @@ def validation_of(
     measured: Measurement, subset: Subset, loss: TrainingLoss = CROSS_ENTROPY, original: Measurement | None = None
 ) -> Validation:
     """The caller fills in which weights and which text were measured."""
-    rows, terms = row_scores(measured, subset, loss, original), loss_terms(measured, subset, loss)
+    rows = row_scores(measured, subset, loss, original)
+    terms = loss_terms(measured, subset, loss)
     rewards = [reward for reward in rows["reward"] if reward is not None]
     result = Validation(
         swarm_tokens=0,
@@ -64,7 +65,8 @@ def validation_of(
             bits_per_byte=round(bits / num_bytes, 4) if num_bytes else None,
             source_losses=_source_losses(measured, subset),
         )
-    answers, rewards = [measured.answers[index] for index in subset.answers], rewards or [0.0]
+    answers = [measured.answers[index] for index in subset.answers]
+    rewards = rewards or [0.0]
     tokens = sum(len(answer.ids) for answer in answers)
     return replace(
         result,

@@ -56,8 +56,11 @@ class ValidationSet:
         self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None, is_packed: bool = False
     ) -> None:
         run = replace(run, sources=dict(sorted(run.sources.items())))  # as after a restart, and at other peers
-        config, length, total = architecture(run), run.train.sequence_length, run.train.total_tokens
-        vocabulary, has_reward = config.get_text_config().vocab_size, run.objective.samples_answers
+        config = architecture(run)
+        length = run.train.sequence_length
+        total = run.train.total_tokens
+        vocabulary = config.get_text_config().vocab_size
+        has_reward = run.objective.samples_answers
         tokenizer = load_tokenizer(run, rows=vocabulary, base=base)
         self.prompt_format = prompt_format_of_run(run, tokenizer, vocabulary)
         cached = CACHE_BYTES // (torch.float32.itemsize * cache_values(config))
@@ -108,7 +111,8 @@ class ValidationSet:
 
     def _within(self, tokens: int) -> Subset:
         """All sequences of text, and as many other examples as have about this many tokens."""
-        examples, (losses, answers) = self.dataset.examples, self.dataset.whole
+        examples = self.dataset.examples
+        losses, answers = self.dataset.whole
         others = [index for index, one in enumerate(examples) if not one.is_plain_text]
         count = max(FEWEST_ROWS, len(others) * tokens // max(1, sum(examples[index].length for index in others)))
         surplus = set(others[count:])
@@ -117,7 +121,8 @@ class ValidationSet:
 
     def _with_short_answers(self, indices: list[int], run: RunConfig) -> list[int]:
         """A stored run goes on counting the exact matches of free text, since its earlier results have them."""
-        examples, lengths = self.dataset.examples, dict[str, list[int]]()
+        examples = self.dataset.examples
+        lengths = dict[str, list[int]]()
         counting = {name for name, source in run.named_sources().items() if "free_text" in source.ignored_marks}
         scored = (examples[index] for index in indices if examples[index].is_scored)
         for one in (one for one in scored if not one.is_free or one.source in counting):

@@ -74,7 +74,8 @@ class Board:
     """Holds a group's letters until its members fetch them. It runs on the network's event loop."""
 
     def __init__(self, *, only_owner: str | None = None, clock: Callable[[], float] = time.monotonic) -> None:
-        self._only_owner, self._clock = only_owner, clock
+        self._only_owner = only_owner
+        self._clock = clock
         self._groups: dict[str, _PostedGroup] = {}
 
     async def start(self, network: Network) -> Endpoint:
@@ -102,7 +103,8 @@ class Board:
 
     def post(self, owner: str, known_version: str, letters: Mapping[str, str] | None) -> Roll:
         """Replace the group's letters, unless `letters` is None."""
-        group, since = self._group(owner), self._clock() - ONLINE_S
+        group = self._group(owner)
+        since = self._clock() - ONLINE_S
         if letters is not None:
             group.letters = dict(letters)
         online = [member for member, (_, seen_at, _) in group.cards.items() if seen_at >= since]

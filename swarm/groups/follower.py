@@ -82,11 +82,17 @@ class GroupMember:
     def __init__(
         self, config: PeerConfig, following: GroupMembership, stop: Stop, emit: Callable[[Event], None], *, once: bool
     ) -> None:
-        self._config, self._following, self._stop, self._emit, self._once = config, following, stop, emit, once
+        self._config = config
+        self._following = following
+        self._stop = stop
+        self._emit = emit
+        self._once = once
         self._home = Path(config.home)
-        self._activity, self._problem = Activity("starting"), ""
+        self._activity = Activity("starting")
+        self._problem = ""
         self._refusal = ""
-        self._not_before, self._failures = time.monotonic() + FIRST_LETTER_S, 0
+        self._not_before = time.monotonic() + FIRST_LETTER_S
+        self._failures = 0
         self._skipped = ""
         """This is like `GroupMembership.done`, but forgotten at a restart, after which the options may be different"""
         with Home.open(self._home) as home:
@@ -123,7 +129,9 @@ class GroupMember:
     def _on_letter(self, letter: Letter) -> None:
         self._refusal = letter.refusal
         if _occasion(letter) != _occasion(self._following.letter):
-            self._failures, self._problem, self._poller.problem = 0, "", ""
+            self._failures = 0
+            self._problem = ""
+            self._poller.problem = ""
         self._not_before = 0.0
         self._store(letter=None if letter.refusal else letter, boards=letter.boards or self._following.boards)
 
@@ -148,7 +156,8 @@ class GroupMember:
                 if self._refusal:
                     log.write(f"error: {self._refusal}")
                     raise NotAdmitted("you are not a member of this group", why=self._refusal, do="ask its owner")
-                letter, pause = self._following.letter, self._steering.pause_reason()
+                letter = self._following.letter
+                pause = self._steering.pause_reason()
                 is_due = _run_of(letter) and _occasion(letter) not in (self._following.done, self._skipped)
                 if is_due and not pause and time.monotonic() >= self._not_before:
                     self._activity = Activity("starting")
@@ -173,7 +182,8 @@ class GroupMember:
 
     async def _take_part(self, letter: Letter) -> None:
         run_id = letter.run_id
-        code, reason = None, await self._exceeded_limit(run_id)
+        code = None
+        reason = await self._exceeded_limit(run_id)
         if not reason:
             self._emit(Check("group", f"joining {run_id}", 0.0))
             code, reason = await self._run_peer(letter)
@@ -229,7 +239,8 @@ class GroupMember:
         return status.get("advances") if status.get("has_left") else None
 
     def _start_peer(self, letter: Letter) -> subprocess.Popen[bytes]:
-        invitation, config = decode_invitation(letter.invitation), self._config
+        invitation = decode_invitation(letter.invitation)
+        config = self._config
         # the member has agreed to at most one relay, whichever one the letter names
         direct = [maddr for maddr in invitation.maddrs if not is_relayed(maddr)]
         relayed = [
@@ -267,13 +278,15 @@ class GroupMember:
         return _run_of(self._following.letter) != run_id
 
     async def _exceeded_limit(self, run_id: str) -> str:
-        consent, hub_bytes = self._following.consent, self._following.hub_bytes.get(run_id, 0)
+        consent = self._following.consent
+        hub_bytes = self._following.hub_bytes.get(run_id, 0)
         return await asyncio.to_thread(exceeded_limit, self._home, run_id, consent, hub_bytes=hub_bytes)
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
         self._steering.execute(request, finish=self._stop.ask)
-        activity, consent = self._activity, describe_consent(self._following.consent, self._steering.config)
+        activity = self._activity
+        consent = describe_consent(self._following.consent, self._steering.config)
         return {
             "activity": {"state": activity.state, "text": activity.text},
             "pid": os.getpid(),

@@ -91,7 +91,8 @@ def check_follow_options(config: PeerConfig) -> None:
 def describe_consent(consent: Consent, config: PeerConfig) -> dict[str, str]:
     """Topic -> what runs may do."""
     hours = f"hours {config.hours}" if config.hours else "any hour"
-    download, disk = format_bytes(consent.max_download), format_bytes(consent.max_disk)
+    download = format_bytes(consent.max_download)
+    disk = format_bytes(consent.max_disk)
     files = f"text in {config.data}" if config.data else "none of your files"
     return {
         "limits": f"{hours}, {download} of downloads per run, {disk} of disk",

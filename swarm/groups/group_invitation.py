@@ -16,7 +16,8 @@ def group_invitation(home: Home, *, name: str, until: float, uses: int) -> tuple
     """The invitation, and the id with which the owner withdraws it. Raises SwarmError."""
     if uses > MAX_MEMBERS:
         raise ConfigError(f"a group has at most {MAX_MEMBERS} members", do="invite a crowd to one run, without --group")
-    keypair, group = Keypair(home.key_bytes()), OwnedGroup(home.path)
+    keypair = Keypair(home.key_bytes())
+    group = OwnedGroup(home.path)
     if not (boards := board_maddrs(invitation_maddrs(home), keypair.peer_id)):
         raise ConfigError(
             "members could not reach you yet",

@@ -34,9 +34,13 @@ class LetterPoller:
         letter: Letter | None,
         on_letter: Callable[[Letter], None],
     ) -> None:
-        self._keypair, self._card, self._on_letter = keypair, card, on_letter
-        self._owner, self._number = card.verified_ticket().owner, letter.number if letter is not None else 0
-        self._boards, self._nearby = boards, list[str]()
+        self._keypair = keypair
+        self._card = card
+        self._on_letter = on_letter
+        self._owner = card.verified_ticket().owner
+        self._number = letter.number if letter is not None else 0
+        self._boards = boards
+        self._nearby = list[str]()
         self._sealed: dict[str, bytes] = {}
         self._answered_at = float("-inf")
         self.problem = ""
@@ -60,7 +64,8 @@ class LetterPoller:
             await cancel_and_wait(browsing)
 
     async def _poll_until_silent(self, endpoint: Endpoint) -> None:
-        began, asking = time.monotonic(), dict[str, asyncio.Task[None]]()
+        began = time.monotonic()
+        asking = dict[str, asyncio.Task[None]]()
         try:
             while self.is_connected or time.monotonic() - began < RECONNECT_S:
                 for peer_id, maddrs in by_peer([*self._nearby, *self._boards]).items():

@@ -75,7 +75,8 @@ def write_card(keypair: Keypair, ticket: str, name: str) -> Card:
 
 def seal_letter(letter: Letter, owner: Keypair, card: Card) -> bytes:
     """Sign a letter, and encrypt it for the member of this card. Raises BadMessage if the card's key is invalid."""
-    text, ephemeral = letter.model_dump_json().encode(), X25519PrivateKey.generate()
+    text = letter.model_dump_json().encode()
+    ephemeral = X25519PrivateKey.generate()
     signature = owner.sign(_letter_bytes(card.verified_ticket().holder, text))
     try:
         cipher = _cipher(ephemeral, bytes.fromhex(card.key))
@@ -90,7 +91,8 @@ def open_letter(sealed: bytes, member: Keypair, *, owner: str) -> Letter:
         signed = _cipher(_private_key(member), sealed[:_KEY_BYTES]).decrypt(_NONCE, sealed[_KEY_BYTES:], None)
     except ValueError, InvalidTag:
         raise BadMessage("a letter that is damaged, or for another member") from None
-    signature, text = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
+    signature = signed[:_SIGNATURE_BYTES]
+    text = signed[_SIGNATURE_BYTES:]
     if not verify(owner, _letter_bytes(member.peer_id, text), signature):
         raise BadMessage("a letter that the group's owner has not signed")
     return parse(Letter, parse_json(text))

@@ -100,7 +100,8 @@ class OwnedGroup:
 
 def refusal_of(ticket: Ticket, roster: GroupRoster, removed: Iterable[str]) -> str:
     """Why the holder of this verified ticket is not a member; empty if it is one, or may become one."""
-    invitation, gone = ticket.grants[0], set(removed)
+    invitation = ticket.grants[0]
+    gone = set(removed)
     if ticket.holder in gone:
         return REMOVED_FROM_GROUP
     if ticket.holder in roster.cards:

@@ -18,7 +18,8 @@ from swarm.network.wire.keys import Keypair
 
 async def call_boards(home: Home, letters: Mapping[str, str] | None = None) -> list[Roll]:
     """The rolls of the boards that answer. `letters` replace those that they have."""
-    group, keypair = OwnedGroup(home.path), Keypair(home.key_bytes())
+    group = OwnedGroup(home.path)
+    keypair = Keypair(home.key_bytes())
     boards = by_peer(group.rendezvous())
     with contextlib.suppress(NotRunning):
         ask_peer(home.path, "status")
@@ -33,7 +34,9 @@ async def call_boards(home: Home, letters: Mapping[str, str] | None = None) -> l
 
 def withdraw_from_group(home: Home, run_id: str, say: Callable[[str], None]) -> None:
     """If the newest letters are about this run, replace them by letters that name no run. Raises SwarmError."""
-    group, keypair, letters = OwnedGroup(home.path), Keypair(home.key_bytes()), {}
+    group = OwnedGroup(home.path)
+    keypair = Keypair(home.key_bytes())
+    letters = {}
     roster = group.roster()
     if not roster.cards or (roster.run_id or home.last_run_id) != run_id:
         return

@@ -43,7 +43,8 @@ class OpenedBox:
 
 class MailboxClient:
     def __init__(self, rendezvous: RendezvousLinks, membership: Membership) -> None:
-        self._rendezvous, self._membership = rendezvous, membership
+        self._rendezvous = rendezvous
+        self._membership = membership
         self._link: Link | None = None
         self._told: tuple[Link | None, dict[str, str]] | None = None
         """The uses of invitations that the box has from this peer, and the link that they were sent on"""
@@ -92,7 +93,8 @@ class MailboxClient:
 
     async def tell_uses(self) -> None:
         """Say who has used an invitation. Call it for a box that is not empty."""
-        link, used = self._link, self._membership.used_invitations()
+        link = self._link
+        used = self._membership.used_invitations()
         known = self._told[1] if self._told is not None and self._told[0] is link else None
         if used == known:
             return

@@ -39,10 +39,12 @@ class RunBox(RemoteFiles):
         opened = await self.client.open(self.generation)
         self.members = opened.members
         if opened.generation != self.generation:
-            self.generation, self._index = opened.generation, opened.index
+            self.generation = opened.generation
+            self._index = opened.index
         elif self.snapshot is not None and self._is_signer_admitted():
             return
-        self.snapshot, self.rejection = None, ""
+        self.snapshot = None
+        self.rejection = ""
         try:
             self.snapshot = RunSnapshot.unseal(self._index, self.cipher, self._members) if self.generation else None
         except BadMessage as error:

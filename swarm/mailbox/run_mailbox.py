@@ -147,7 +147,8 @@ class RunMailbox:
 
     async def withdraw(self, run: RunConfig) -> bool:
         """Replace the content by the note that the run is deleted. Returns whether the mailbox has done so."""
-        ticket, config = self._network.membership.ticket, canonical_json(run).decode()
+        ticket = self._network.membership.ticket
+        config = canonical_json(run).decode()
         note = RunSnapshot(ticket=ticket, config=config, is_withdrawn=True, progress=StateProgress(), files={})
         with self._reporting("keeps the run for up to 30 days after its last use", risk="members can still get it"):
             for _ in range(COMMIT_TRIES):
@@ -194,7 +195,8 @@ class RunMailbox:
         box = self._box = self._box or RunBox(
             client, RunCipher(key, self._store.run_id), network.keypair, network.membership
         )
-        generation, notice = box.generation, network.membership.signed_notice
+        generation = box.generation
+        notice = network.membership.signed_notice
         try:
             await box.refresh()
         finally:

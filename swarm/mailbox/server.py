@@ -78,10 +78,13 @@ class MailboxServer:
     `owners`: the ids of the peers whose runs are kept; empty: anybody's."""
 
     def __init__(self, endpoint: Endpoint, store: MailboxStore, *, owners: Collection[str] = ()) -> None:
-        self._endpoint, self._store, self._owners = endpoint, store, owners
+        self._endpoint = endpoint
+        self._store = store
+        self._owners = owners
         self._opened: dict[str, Ticket] = {}
         """The ticket with which each linked peer was admitted to a box"""
-        self._disk, self._admission = asyncio.Lock(), asyncio.Lock()
+        self._disk = asyncio.Lock()
+        self._admission = asyncio.Lock()
         self._background = BackgroundTasks()
         commit_bytes = MAX_PIECES * PIECE_ID_BYTES + MAX_INDEX_BYTES
         endpoint.hints[MAILBOX_HINT] = 1
@@ -96,13 +99,15 @@ class MailboxServer:
         self._background.spawn(self._expire_forever())
 
     async def _on_open(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        asked, store = parse(_OpenRequest, header), self._store
+        asked = parse(_OpenRequest, header)
+        store = self._store
         ticket = decode(asked.ticket)[0]
         if ticket.chain not in PEERS or ticket.holder != link.peer_id:
             raise PeerRefused("that is not the ticket of this peer")
         if self._owners and ticket.owner not in self._owners:
             raise PeerRefused(f"the mailbox keeps no runs of {ticket.owner}; its operator can add that id")
-        name, members = _box_name(ticket), Membership()
+        name = _box_name(ticket)
+        members = Membership()
         members.expect(ticket)
         async with self._admission:  # or an older notice could overwrite a newer one
             if stored := await self._on_disk(store.notice, name):
@@ -111,7 +116,8 @@ class MailboxServer:
                 await self._on_disk(store.save_notice, name, body)
                 for peer_id in self._others_in(name, link):
                     self._close(peer_id)  # they show their tickets again
-            notice, refusal = members.signed_notice, members.admit(link.peer_id, asked.ticket)
+            notice = members.signed_notice
+            refusal = members.admit(link.peer_id, asked.ticket)
             refusal = refusal or await self._change_uses(name, lambda uses: uses.admit(ticket, time.time()))
             if refusal or self._opened.get(link.peer_id) != ticket:
                 self._close(link.peer_id)
@@ -128,7 +134,8 @@ class MailboxServer:
         return answer, notice + (b"" if head.generation == asked.generation else head.index)
 
     async def _on_uses(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        name, teller = self._box_of(link), self._opened[link.peer_id]
+        name = self._box_of(link)
+        teller = self._opened[link.peer_id]
         used = parse(Uses, parse_json(body)).invitations
         async with self._admission:
             await self._change_uses(name, lambda uses: uses.add(used, teller, time.time()))
@@ -160,7 +167,8 @@ class MailboxServer:
 
     async def _on_begin(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = parse(_Begin, header)
-        name, ticket = self._box_of(link), self._opened[link.peer_id]
+        name = self._box_of(link)
+        ticket = self._opened[link.peer_id]
         await self._on_disk(self._store.begin, name, link.peer_id, asked.size, asked.may_evict)
         async with self._admission:  # a new box has its record before its content
             await self._change_uses(name, lambda uses: uses.admit(ticket, time.time()))

@@ -56,7 +56,8 @@ class RunSnapshot(Strict):
         """Decrypt and verify a snapshot. Raises BadMessage unless a current member has signed it, and it belongs to
         this run."""
         content = cipher.unseal(sealed)
-        signature, document = content[:_SIGNATURE_BYTES], content[_SIGNATURE_BYTES:]
+        signature = content[:_SIGNATURE_BYTES]
+        document = content[_SIGNATURE_BYTES:]
         try:
             snapshot = cls.model_validate_json(document)
             run = snapshot.run(cipher.run_id)

@@ -69,7 +69,9 @@ class MailboxStore:
     fails."""
 
     def __init__(self, folder: Path, quota_bytes: int, *, clock: Callable[[], float] = time.time) -> None:
-        self._folder, self.quota_bytes, self._clock = folder, quota_bytes, clock
+        self._folder = folder
+        self.quota_bytes = quota_bytes
+        self._clock = clock
         folder.mkdir(mode=0o700, exist_ok=True)
         self._boxes = {path.name: _Box(interrupted_at=clock()) for path in folder.iterdir() if path.is_dir()}
         for name in list(self._boxes):
@@ -154,7 +156,8 @@ class MailboxStore:
         self.mark_used(name)
 
     def write(self, name: str, peer_id: str, content: bytes) -> None:
-        upload, piece = self._upload(name, peer_id), piece_id(content)
+        upload = self._upload(name, peer_id)
+        piece = piece_id(content)
         if len(upload) >= MAX_PIECES:
             raise PeerRefused(f"an upload has at most {MAX_PIECES} pieces")
         if not (path := self._folder / name / "pieces" / piece).exists():
@@ -165,7 +168,8 @@ class MailboxStore:
 
     def commit(self, name: str, peer_id: str, *, after: int, pieces: Collection[str], index: bytes) -> bool:
         """Replace the head and end the upload. False: the head is not that of generation `after` any more."""
-        upload, head = self._upload(name, peer_id), self.head(name)
+        upload = self._upload(name, peer_id)
+        head = self.head(name)
         if head.generation != after:
             return False
         if not (upload | head.pieces).issuperset(pieces):

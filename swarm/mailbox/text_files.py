@@ -55,7 +55,8 @@ def chunks_to_collect(
     kept = {chunk.digest + CHUNK_ENDING for chunk in held_out if store.compressed(chunk) is not None}
     first = [*store.wanted(), *(one for source in store.manifest.sources.values() for one in source.train[:1])]
     needed = [chunk.digest + CHUNK_ENDING for chunk in first]
-    room, chosen = max_bytes - store.disk_bytes, {}
+    room = max_bytes - store.disk_bytes
+    chosen = {}
     for name in dict.fromkeys([*needed, *files]):
         path = store.folder / name
         if name not in files or name in kept or not name.endswith(CHUNK_ENDING):

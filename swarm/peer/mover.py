@@ -95,11 +95,15 @@ class Mover:
         may_move: bool,
         text: TextNeeds = PUBLIC_TEXT,
     ) -> None:
-        self._me, self._context, self._may_move = me, context, may_move
+        self._me = me
+        self._context = context
+        self._may_move = may_move
         self._fragments = {fragment.spec.index: fragment for fragment in fragments}
-        self.serving, self.target = serving, target
+        self.serving = serving
+        self.target = target
         self.claim: Claim | None = None
-        self._placement, self._snapshot = PlacementState(), PlacementSnapshot([], context.planner.fragments())
+        self._placement = PlacementState()
+        self._snapshot = PlacementSnapshot([], context.planner.fragments())
         self._load_s = FIRST_LOAD_S
         self._last_warning = ""
         self._text = text
@@ -215,7 +219,8 @@ class Mover:
         statuses = context.directory.alive()
         tips = ((index, tip.version) for status in statuses.values() for index, tip in status.held().items())
         self._holder_versions.update(sorted(tips))
-        fragments, partners = self._snapshot.fragments, self._text.partners(statuses)
+        fragments = self._snapshot.fragments
+        partners = self._text.partners(statuses)
         self._snapshot = peer_snapshot.snapshot_of_peers(context.run, partners, fragments, like=self._snapshot)
         speed = context.serving.chain.stage_runner.speed or peer_snapshot.median_speed(context.run, statuses)
         return self._snapshot, PlacedPeer(
@@ -300,7 +305,8 @@ class Mover:
 
     async def _load(self, index: int) -> None:
         """Build a fragment and take part in its rounds. Raises StateError where no peer that has its state gives it."""
-        context, loop = self._context, asyncio.get_running_loop()
+        context = self._context
+        loop = asyncio.get_running_loop()
         began = loop.time()
         await context.fetch_base([index])
         fragment, start = await asyncio.to_thread(
@@ -335,7 +341,8 @@ class Mover:
 
     async def _serve(self, stage: StageSpan) -> None:
         """From now on serve microbatches with this stage, whose fragments are all here."""
-        context, old = self._context, self.serving
+        context = self._context
+        old = self.serving
         if stage == old:
             return
         kept = max(stage[0], old[0]), min(stage[1], old[1])
@@ -370,7 +377,8 @@ class Mover:
         After a while other peers take them over.
 
         An answer needs all fragments of the model, and a verdict those before these."""
-        chain, num_fragments = self._context.serving.chain, self._context.run.fragments
+        chain = self._context.serving.chain
+        num_fragments = self._context.run.fragments
         if 0 in fragments:
             is_whole = self._first_gap(old) >= num_fragments
             await self._context.trainer.stop_origin(deadline_s=DROP_DRAIN_S if is_whole else 0.0)
@@ -390,7 +398,8 @@ class Mover:
 
     async def _drop(self, index: int) -> None:
         """Stop serving a fragment, put what was learned into a round, and free its memory."""
-        context, left = self._context, self._fragments.keys() - {index}
+        context = self._context
+        left = self._fragments.keys() - {index}
         await self._serve(stage_to_serve(*self._snapshot_and_self(), left))
         await context.averager.context.at_boundary(lambda: context.serving.steps.step_rest(index))
         lost = await context.averager.remove(index, deadline_s=REMOVE_S)
@@ -410,7 +419,8 @@ class Mover:
         self._exchange_statuses()
 
     def _exchange_statuses(self) -> list[asyncio.Task[None]]:
-        directory, spawn = self._context.directory, self._context.averager.context.spawn
+        directory = self._context.directory
+        spawn = self._context.averager.context.spawn
         return [spawn(directory.exchange_status(peer_id)) for peer_id in directory.alive()]
 
 

@@ -118,7 +118,8 @@ class SpareBases:
 
     def _survey(self, room_bytes: int, held: Collection[int]) -> BaseCopies:
         """A peer with the model in a folder of its own downloads nothing."""
-        run, store = self._entry.run, self._entry.store
+        run = self._entry.run
+        store = self._entry.store
         stored = [index for index in range(run.fragments) if base_file(store.objects, run, index).is_file()]
         if not is_received(self._entry.base_folder):
             return BaseCopies(stored=stored, has_folder=True)

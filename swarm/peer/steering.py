@@ -47,7 +47,9 @@ class Steering:
     def __init__(self, config: PeerConfig, home: Path, *, clock: Callable[[], float] = time.time) -> None:
         self.config = self._started_with = config
         """The peer's config with the current limits"""
-        self._file, self._clock, self._lock = home / STEERING_FILE, clock, threading.RLock()
+        self._file = home / STEERING_FILE
+        self._clock = clock
+        self._lock = threading.RLock()
         self._home_option = home_option(Home.open(home, exclusive=False))
         self._pause: PauseRequest | None = None
         self._changes: LimitChanges = {}
@@ -111,7 +113,8 @@ class Steering:
 
     def pause_reason(self) -> str:
         """Why the peer must not train now, and until when; empty if it may."""
-        pause, hours = self._pause, self.config.hours
+        pause = self._pause
+        hours = self.config.hours
         if pause is not None and pause.until is None:
             return f"until swarm resume{self._home_option}: {pause.why}"
         if pause is not None and pause.until is not None and self._clock() < pause.until:
@@ -132,7 +135,8 @@ class Steering:
         return end if end > now else 0.0
 
     def read_sensors(self) -> None:
-        config, why = self.config, ""
+        config = self.config
+        why = ""
         self._is_on_battery = config.on_battery == "pause" and sensors.is_on_battery()
         if config.max_temperature and (celsius := sensors.hottest_celsius() or 0) > config.max_temperature:
             why = f"the temperature reached {celsius:.0f} C"
@@ -148,7 +152,9 @@ class Steering:
         """A request takes effect only once it is stored, since a pause replaces the process."""
         config, changes = self._with_limits(limits)
         atomic_write(self._file, _json(pause, changes))
-        self._pause, self.config, self._changes = pause, config, changes
+        self._pause = pause
+        self.config = config
+        self._changes = changes
 
     def _with_limits(self, limits: Mapping[str, str]) -> tuple[PeerConfig, LimitChanges]:
         if unknown := limits.keys() - LIMITS_HELP.keys():

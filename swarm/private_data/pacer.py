@@ -24,7 +24,8 @@ class TextPacer:
     """One peer's view. Texts are named by `DeclaredText.key`. Any thread may call any method."""
 
     def __init__(self, run: RunConfig) -> None:
-        self._run, self._lock = run, threading.RLock()
+        self._run = run
+        self._lock = threading.RLock()
         self.own: DeclaredText | None = None
         """This peer's own text, or None if it has none or has not opened it"""
         self._is_reader = True
@@ -62,7 +63,8 @@ class TextPacer:
                 self._clock = max(self._clock, report.clock)
                 for key in report.times.keys() & self._shares.keys() - set(self._held()):
                     self._times[key] = max(self._time(key), report.times[key])
-            self._reports, self._leaving = reports, leaving
+            self._reports = reports
+            self._leaving = leaving
             self._advance_clock()
             self._update_gate()
 
@@ -122,7 +124,8 @@ class TextPacer:
         with self._lock:
             owns = [report.own for peer_id, report in self._reports.items() if peer_id not in without]
             present = {*self._readable(), *(own.key for own in owns if own is not None)}
-            keys, horizon = [key for key, share in self._shares.items() if share], self._clock + 2 * self._lead()
+            keys = [key for key, share in self._shares.items() if share]
+            horizon = self._clock + 2 * self._lead()
             return [key for key in keys if len(keys) > 1 and key not in present and self._time(key) <= horizon]
 
     def _update_gate(self) -> None:

@@ -46,7 +46,8 @@ def default_limit(run: RunConfig, owner_tokens: int) -> int:
 
 def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens: int) -> TextPlan:
     """The plan for `texts`, which replace those of `before` when the run has `tokens`. At least one must count."""
-    sizes, epochs = [text.counted_tokens for text in texts], run.train.epochs
+    sizes = [text.counted_tokens for text in texts]
+    epochs = run.train.epochs
     if not epochs:
         return TextPlan(_with_shares(texts, sizes), before.total_tokens)
     left = max(1, before.total_tokens - tokens)

@@ -49,10 +49,13 @@ def write_new_text(
 ) -> NewText:
     """Write to `folder`, as chunks, the samples of `shards` that `store` does not have in this source. `key` seeds
     their order; `held_out_percent` and the chunks' `factor` are those of the source. Raises ConfigError, DiskFull."""
-    known, found, digests = _KnownText(store, source), NewText(), set()
+    known = _KnownText(store, source)
+    found = NewText()
+    digests = set()
     with SampleSpool(folder) as spool:
         for shard in shards:
-            digest, before = file_digest(shard.samples()), len(spool)
+            digest = file_digest(shard.samples())
+            before = len(spool)
             if digest in known.files:
                 found.known_files += 1
                 continue

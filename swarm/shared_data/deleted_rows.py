@@ -81,9 +81,13 @@ class DeletedRows:
     `files`: those that the shared text was made of, if this machine has had them."""
 
     def __init__(self, run: RunConfig, store: RunStore, files: LocalFiles | None, keypair: Keypair) -> None:
-        self._run, self._store, self._files, self._keypair = run, store, files, keypair
+        self._run = run
+        self._store = store
+        self._files = files
+        self._keypair = keypair
         self._verdicts = store.deleted_rows.read(_VERDICTS.validate_json) or {}
-        self._is_withheld, self._due_at = False, 0.0
+        self._is_withheld = False
+        self._due_at = 0.0
 
     @classmethod
     def of(cls, run: RunConfig, store: RunStore, files: LocalFiles | None, keypair: Keypair) -> DeletedRows | None:
@@ -107,7 +111,8 @@ class DeletedRows:
         if keeps:
             verdicts = {name: one.model_copy(update={"kept": one.missing}) for name, one in verdicts.items()}
         is_withheld = any(one.missing not in ("", one.kept) for one in verdicts.values())
-        is_new, self._verdicts = verdicts != self._verdicts, verdicts
+        is_new = verdicts != self._verdicts
+        self._verdicts = verdicts
         with contextlib.suppress(HomeError, OSError):  # this peer withholds it anyway, and the next call tries again
             self._amend(is_withheld)
         if is_new:
@@ -122,7 +127,8 @@ class DeletedRows:
     def _compare(self, verdicts: dict[str, _Verdict]) -> dict[str, _Verdict]:
         found = {}
         for name, files in ("first", self._first_files()), ("added", self._added_files()):
-            before, stamps = verdicts.get(name, _Verdict()), _digest(files.stamps)
+            before = verdicts.get(name, _Verdict())
+            stamps = _digest(files.stamps)
             found[name] = before
             if stamps == before.stamps or (files.is_some_gone and not files.stamps):
                 continue
@@ -153,7 +159,9 @@ class DeletedRows:
         files = self._files
         if files is None:
             return _Files(set(), is_some_gone=True, is_untouched=True, sources=[], local=LocalFiles())
-        paths, sources, is_some_gone = set[Path](), [], False
+        paths = set[Path]()
+        sources = []
+        is_some_gone = False
         for source in file_sources(self._run).values():
             found = {one: _find(files, one, source) for one in [*source.files, *source.eval_files]}
             paths.update(path for matches in found.values() for path in matches or ())
@@ -172,7 +180,8 @@ class DeletedRows:
         present = [path for path in paths if path.is_file()]
         readings = file_sources(self._run).values()
         sources = [dataclasses.replace(one, files=[str(path)], eval_files=[]) for one in readings for path in present]
-        stamps, is_some_gone = _stamps(present), len(present) < len(paths)
+        stamps = _stamps(present)
+        is_some_gone = len(present) < len(paths)
         return _Files(stamps, is_some_gone, stamps == noted, sources, LocalFiles())
 
     def _amend(self, is_withheld: bool) -> None:

@@ -37,7 +37,9 @@ class PresentText:
         self._hashes.sort()
 
     def missing(self, shared: Iterable[Sample]) -> Missing:
-        whole, at_edges, count = set[str](), set[str](), 0
+        whole = set[str]()
+        at_edges = set[str]()
+        count = 0
         for sample in shared:
             passages = passages_of(sample)
             count += len(passages)

@@ -56,7 +56,8 @@ class TextRows:
         warn: Callable[[str], None] = lambda text: None,
         longest_row: int = 0,
     ) -> None:
-        self.run, self.manifest = run, store.manifest
+        self.run = run
+        self.manifest = store.manifest
         special = SpecialTokens.of(tokenizer, vocabulary)
         self._rows = partial(ChunkRows, run, store, tokenizer, special, warn=warn, longest_row=longest_row)
         self.by_key = {
@@ -98,8 +99,14 @@ class SharedStream:
         unshared: TextStream | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._run, self._shared, self._own, self._unshared = shared.run, shared, own, unshared
-        self._reader, self._others, self._swarm_tokens, self._clock = reader, others, swarm_tokens, clock
+        self._run = shared.run
+        self._shared = shared
+        self._own = own
+        self._unshared = unshared
+        self._reader = reader
+        self._others = others
+        self._swarm_tokens = swarm_tokens
+        self._clock = clock
         self._phases = self._run.all_phases()
         self.reads_own: bool | None = None
         """Whether the next rows are from `own`. None leaves that to this stream."""
@@ -136,7 +143,8 @@ class SharedStream:
             for key, rows in self._shared.of_part(part).items():
                 if key not in readers:
                     readers[key] = self._open_reader(rows, self._saved_read.get(key, ()))
-        self._readers, self._additions = readers, additions
+        self._readers = readers
+        self._additions = additions
 
     def reports(self) -> dict[str, ReadingReport]:
         """What this peer reports to the others. It also takes note of their reports, since a peer may leave between two
@@ -187,7 +195,8 @@ class SharedStream:
             return {key: self._open_reader(rows, read.get(key, ())) for key, rows in by_key.items()}
 
         self._readers, self._own_readers = readers(self._shared, shared), readers(self._own, own)
-        self._additions, self._saved_read = TextAdditions(), shared
+        self._additions = TextAdditions()
+        self._saved_read = shared
         self._owed_rows: dict[str, float] = {}
         """How far each part is behind its share of the source, by its key"""
         self._tokens, self._own_rows = Counter(tokens), Counter(own_rows)

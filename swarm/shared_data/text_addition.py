@@ -97,7 +97,9 @@ class TextAddition:
     ) -> AdditionPlan:
         """Plan how the run grows, with `plan_addition`. Rows are made of the new text here, because text that gives
         none would stop every peer. `base`: see `load_tokenizer`. Raises ConfigError."""
-        run, store, text = self._run, self._store, self._found.text
+        run = self._run
+        store = self._store
+        text = self._found.text
         assert text is not None
         part = AddedPart(source=self._source, text=text)
         plan = plan_addition(
@@ -109,7 +111,8 @@ class TextAddition:
             total_tokens=total_tokens,
             shared_share=shared_share,
         )
-        draft, listed = ChunkStore(self._draft, store.manifest), plan.additions.model_dump_json().encode()
+        draft = ChunkStore(self._draft, store.manifest)
+        listed = plan.additions.model_dump_json().encode()
         if len(listed) > MAX_MANIFEST_BYTES:
             raise ConfigError("too much text was added to this run", do="export the model, and start a new run from it")
         self._digest = draft.add_additions(listed)

@@ -208,7 +208,8 @@ class TextFetcher:
         return True
 
     async def _held_by(self, store: ChunkStore, peer_id: str, *, cleaned: bool = False) -> list[TextChunk]:
-        chunks, header = list(store.chunks.values()), {"added": store.additions_digest, "cleaned": cleaned}
+        chunks = list(store.chunks.values())
+        header = {"added": store.additions_digest, "cleaned": cleaned}
         bits = await self._ask(peer_id, "refs", header, max_answer=MAX_HELD_BYTES)
         return list(itertools.compress(chunks, np.unpackbits(np.frombuffer(bits, np.uint8))))
 
@@ -234,7 +235,8 @@ class TextFetcher:
 
     async def _update_offer(self, store: ChunkStore) -> None:
         """Ask one peer what it has, if that may be new. The other workers continue if it is slow to answer."""
-        holders, added = self._holders(), store.additions_digest
+        holders = self._holders()
+        added = store.additions_digest
         self._offers = {peer_id: offer for peer_id, offer in self._offers.items() if peer_id in holders}
         for peer_id, count in holders.items():
             offer = self._offers.get(peer_id)
@@ -255,7 +257,8 @@ class TextFetcher:
             self._ask_again_at[peer_id] = time.monotonic() + OFFER_S
 
     async def _fetch(self, store: ChunkStore, peer_id: str, chunk: TextChunk) -> None:
-        header, began = {"digest": chunk.digest}, time.monotonic()
+        header = {"digest": chunk.digest}
+        began = time.monotonic()
         self._under_way.add(chunk)
         try:
             body = await self._ask(peer_id, "chunk", header, max_answer=max_compressed_bytes(chunk))

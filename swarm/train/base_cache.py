@@ -36,7 +36,9 @@ class BaseCache:
 
     def __init__(self, home: Path, *, writable: bool = True, say: Callable[[str], None] = lambda text: None) -> None:
         self._home = home.expanduser()
-        self.folder, self._writable, self.say = self._home / garbage.CACHED_BASES, writable, say
+        self.folder = self._home / garbage.CACHED_BASES
+        self._writable = writable
+        self.say = say
         self._in_use: set[str] = set()
         self._has_failed = False
 

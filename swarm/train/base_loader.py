@@ -55,13 +55,18 @@ class BaseLoader:
         streamed_layers: int = 0,
     ) -> None:
         assert run.model.lora is not None
-        self._run, self._device, self._skeleton = run, device, skeleton
+        self._run = run
+        self._device = device
+        self._skeleton = skeleton
         self._received = Path(weights_from) if weights_from is not None and is_received(weights_from) else None
         self._folder = weights_from if self._received is None else None
-        self._frozen, self._block_of = dict(frozen_tensors(skeleton)), block_of_each(skeleton)
-        self._counts, self._tables = frozen_counts(skeleton), table_names(skeleton)
+        self._frozen = dict(frozen_tensors(skeleton))
+        self._block_of = block_of_each(skeleton)
+        self._counts = frozen_counts(skeleton)
+        self._tables = table_names(skeleton)
         self._embedding: torch.Tensor | None = None
-        self._cache, self._streamed_layers = cache, streamed_layers
+        self._cache = cache
+        self._streamed_layers = streamed_layers
         self._streamed = streamed_names(skeleton, streamed_layers)
         is_slow = run.model.lora.base == "nf4" or bool(run.model.lora.correction_rank)
         is_slow &= sum(self._counts.values()) >= MIN_CACHED_WEIGHTS
@@ -98,7 +103,8 @@ class BaseLoader:
 
     def _read_stored(self, fragment: FragmentSpec) -> Tensors:
         """The fragment's frozen tensors from a file in the home folder; empty if there is none."""
-        run, index = self._run, fragment.index
+        run = self._run
+        index = fragment.index
         if self._received is not None and run.shares_base and (file := base_file(self._received, run, index)).is_file():
             if tensors := self._read_intact(file, fragment, run.base_digests[index]):
                 return tensors
@@ -180,7 +186,8 @@ class BaseLoader:
         return {name: like for name, like in self._frozen.items() if self._block_of[name] in range(*fragment.blocks)}
 
     def _accept(self, fragment: FragmentSpec, digest: str) -> None:
-        index, wanted = fragment.index, self._run.base_digests
+        index = fragment.index
+        wanted = self._run.base_digests
         if wanted and wanted[index] != digest:
             if self._received is not None and self._run.model.source is None:  # the values were drawn at random
                 raise ConfigError(

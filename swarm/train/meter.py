@@ -48,7 +48,8 @@ class TrainingMeter:
     @property
     def tokens_per_s(self) -> float:
         """Recent throughput; 0 if nothing was trained for much longer than a step takes."""
-        (began, before), (now, tokens) = self._totals[0], self._totals[-1]
+        began, before = self._totals[0]
+        now, tokens = self._totals[-1]
         if time.monotonic() - now > max(SPEED_WINDOW_S, 5 * (now - began) / len(self._totals)):
             return 0.0
         return (tokens - before) / (now - began) if now > began else 0.0

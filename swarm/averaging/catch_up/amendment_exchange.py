@@ -65,8 +65,10 @@ class AmendmentExchange:
         """Tell the peers that have not heard of the newest amendment, and get or free the states of its rollback."""
         if self._known.newest is None:
             return
-        number, now = self._known.newest.changes.number, asyncio.get_running_loop().time()
-        told, self._told = self._told, dict.fromkeys(self._trainers(), number)
+        number = self._known.newest.changes.number
+        now = asyncio.get_running_loop().time()
+        told = self._told
+        self._told = dict.fromkeys(self._trainers(), number)
         for peer_id in self._told:
             if told.get(peer_id) != number:
                 self._context.spawn(self._exchange(peer_id))
@@ -81,7 +83,8 @@ class AmendmentExchange:
 
     def _trainers(self) -> list[str]:
         """The owner first."""
-        access, alive = self._context.run.access, self._context.directory.alive()
+        access = self._context.run.access
+        alive = self._context.directory.alive()
         trainers = [peer_id for peer_id, status in alive.items() if status.role == "trainer"]
         return sorted(trainers, key=lambda peer_id: access is None or peer_id != access.owner)
 

@@ -55,7 +55,9 @@ class SwarmCredit:
     """Who has trained how much of the whole model, for a peer that holds a part of it or nothing."""
 
     def __init__(self, endpoint: Messenger, directory: Directory, num_fragments: int) -> None:
-        self._endpoint, self._directory, self._num_fragments = endpoint, directory, num_fragments
+        self._endpoint = endpoint
+        self._directory = directory
+        self._num_fragments = num_fragments
         self._asked: dict[int, Credit] = {}
         self._unconfirmed: dict[int, Credit] = {}
         self._flagged: dict[int, list[str]] = {}

@@ -89,7 +89,8 @@ class Departures:
     def _tokens_since_crash(self, applier: CommitApplier, new: GlobalState, found: Reconciliation) -> int:
         """Credit does not show a fork that began at an old checkpoint: the other history credits this peer with rounds
         that its crash has made it forget. Then few peers have made the newest commit, or its credit has grown."""
-        left, me = applier.ledger.state, self._context.keypair.peer_id
+        left = applier.ledger.state
+        me = self._context.keypair.peer_id
         newest = applier.history.commit(left.version)
         if found.common is not None or newest is None or not applier.ledger.recent():
             return 0

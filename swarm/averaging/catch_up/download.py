@@ -148,7 +148,8 @@ class StateDownload(PeerPull):
         """The state, after `fetch`. One without its buffers still has the digest of the whole. Raises StateError and
         OSError."""
         manifest = self.manifest
-        fragment, numel = self._shape.fragment, self._shape.numel
+        fragment = self._shape.fragment
+        numel = self._shape.numel
         values: Sequence[vectors.Vector]
         if isinstance(target, StateInMemory):
             values = target.vectors
@@ -193,7 +194,8 @@ async def download(
     witnesses: Sequence[str] = donors
     if offer is None:
         begun = await StateDownload.begin(endpoint, shape, digest, donors)
-        offer, witnesses = begun.offer, begun.witnesses
+        offer = begun.offer
+        witnesses = begun.witnesses
         if file is not None:  # donors drop a state long before a large model's last fragment has arrived
             file.spool.remove(f"{file.name}.offer")
             file.spool.write(f"{file.name}.offer", json.dumps(offer.header).encode() + b"\n" + offer.hashes)
@@ -226,7 +228,8 @@ async def ask_offer(endpoint: Messenger, donor: str, shape: StateShape, **which:
 
 def parse_offer(shape: StateShape, header: dict[str, Any], hashes: bytes) -> Offer:
     """Read a donor's offer of a state. Raises BadMessage."""
-    version, tokens = header.get("version"), header.get("tokens")
+    version = header.get("version")
+    tokens = header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")
     if len(hashes) != shape.num_chunks * HASH_BYTES or version > MAX_VERSION or tokens > MAX_TOKENS:

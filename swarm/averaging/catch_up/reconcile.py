@@ -35,14 +35,17 @@ async def reconcile_with(
     """Compare this peer's history with the one that leads to `tip`, which `donors` know. Raises StateError if they do
     not know it any more, or if a peer that may know more did not answer. `waited_s`: time since that happened first;
     after a while, silence is taken for an answer."""
-    outstanding, recent = applier.ledger.outstanding(), applier.ledger.recent()
+    outstanding = applier.ledger.outstanding()
+    recent = applier.ledger.recent()
     needed = [version for version in {*outstanding.values(), *recent.values()} if version <= tip.version]
     oldest = min([*needed, tip.version - history.KEPT_COMMITS])
     commits: dict[int, Commit] = {}
     if not (outstanding or recent or applier.ledger.pending_tokens) and applier.voters.is_newcomer:
         waited_s = UNANSWERED_RETRY_S  # this peer has nothing to lose, so silent peers must not delay its join or move
     may_retry = waited_s < UNANSWERED_RETRY_S
-    version, digest, can_tell = tip.version, tip.digest, True
+    version = tip.version
+    digest = tip.digest
+    can_tell = True
     while can_tell and version >= max(oldest, 0) and not applier.history.includes(version, digest):
         if version not in commits:
             here = Tip(version=version, digest=digest, tokens=tip.tokens)

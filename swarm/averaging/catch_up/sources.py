@@ -105,7 +105,8 @@ class Sources:
     async def choose(self, shape: StateShape, source_wanted: str | None) -> tuple[Offer, AttestedTip]:
         """The newest tip of one peer, attested by a second one if there is one, and the peers that know it, that peer
         first. Of peers with the same tip, the one that has failed least is asked. Raises StateError."""
-        index, endpoint = shape.fragment, self._context.endpoint
+        index = shape.fragment
+        endpoint = self._context.endpoint
         problem = ""
         offers: dict[str, Offer] = {}
 

@@ -76,7 +76,8 @@ class KnownAmendments:
         """The digest of the earlier state that this peer must get before `state` can be rolled back."""
         if self.newest is None or not state.control.is_rolled_back_by(self.newest):
             return None
-        digest, held = self.newest.rollback_digests[state.fragment], self.earlier_states.get(state.fragment)
+        digest = self.newest.rollback_digests[state.fragment]
+        held = self.earlier_states.get(state.fragment)
         return None if held is not None and held.digest == digest else digest
 
     def next_for(self, state: GlobalState) -> Amendment | None:

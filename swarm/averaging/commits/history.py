@@ -31,7 +31,8 @@ class ResultStore:
     """Results by their SHA-256; the newest ones, up to `kept_bytes` in all."""
 
     def __init__(self, kept_bytes: int = KEPT_BYTES) -> None:
-        self._kept_bytes, self._bytes = kept_bytes, 0
+        self._kept_bytes = kept_bytes
+        self._bytes = 0
         self._by_hash: OrderedDict[str, Blob] = OrderedDict()
         self._awaited: dict[str, list[asyncio.Future[None]]] = {}
 
@@ -95,7 +96,8 @@ class _Packed:
     """An older commit as JSON, which takes less memory than the parsed message."""
 
     def __init__(self, commit: Commit) -> None:
-        self.contributions, self.data = frozenset(commit.contributions), json.dumps(commit.document)
+        self.contributions = frozenset(commit.contributions)
+        self.data = json.dumps(commit.document)
 
     def unpack(self) -> Commit:
         return records.parse(Commit, json.loads(self.data))
@@ -160,7 +162,8 @@ class CommitHistory:
         commits: list[Commit] = []
         while digest in self._seen and (commit := self._seen[digest].unpack()).proposal.version == version:
             commits.insert(0, commit)
-            version, digest = version - 1, commit.proposal.base
+            version -= 1
+            digest = commit.proposal.base
         return commits
 
     def has_contributor(self, peer_id: str) -> bool:
@@ -199,7 +202,8 @@ class CommitHistory:
             if commit is None:
                 break
             commits.insert(0, commit)
-            version, digest = version - 1, commit.proposal.base
+            version -= 1
+            digest = commit.proposal.base
         return commits
 
     def remember(self, commits: Sequence[Commit], version: int, digest: str) -> None:
@@ -210,7 +214,9 @@ class CommitHistory:
     def answer(self, asked: Mapping[str, Any]) -> bytes:
         """Answer a request for the commits `since` a version, or for those that led `to` a version with this `digest`.
         Raises BadMessage."""
-        since, to, digest = asked.get("since"), asked.get("to"), asked.get("digest")
+        since = asked.get("since")
+        to = asked.get("to")
+        digest = asked.get("digest")
         if type(since) is int and since >= 0:
             commits = self.since(since, limit=COMMITS_AT_ONCE)
         elif type(to) is int and isinstance(digest, str):

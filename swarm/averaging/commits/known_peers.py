@@ -9,7 +9,10 @@ from swarm.averaging.state.ledger import Ledger
 
 class KnownPeers:
     def __init__(self, context: RoundContext, ledger: Ledger, history: CommitHistory, voters: Voters) -> None:
-        self._context, self._ledger, self._history, self._voters = context, ledger, history, voters
+        self._context = context
+        self._ledger = ledger
+        self._history = history
+        self._voters = voters
 
     def __contains__(self, peer_id: str) -> bool:
         """Whether that peer is a known contributor to this peer's state, or one through which this peer joined."""

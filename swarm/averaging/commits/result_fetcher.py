@@ -164,7 +164,8 @@ def sources_of_part(commit: Commit, part: int, *, me: str, source: str = "") -> 
     Members of a round are sent all results and rarely miss one. A peer without a place in a crowded round is sent none.
     It asks the members in an order that differs from peer to peer, so that they share the work.
     """
-    proposal, senders = commit.proposal, [source] if source else []
+    proposal = commit.proposal
+    senders = [source] if source else []
     if not proposal.crowded or me in proposal.members:
         return [proposal.reducer_of(proposal.parts[part]), *proposal.members, *senders]
     others = sorted(proposal.members, key=lambda peer_id: hashlib.sha256(f"{part}/{me}/{peer_id}".encode()).digest())
@@ -182,7 +183,8 @@ class OversizedResult(BadMessage):
 def check_sizes(run: RunConfig, base: GlobalState, commit: Commit, peaks: torch.Tensor) -> None:
     """Check that no result of the commit is too large. Raises OversizedResult. `peaks`: `result_size.block_peaks` of
     the commit's results."""
-    proposal, tokens = commit.proposal, [contributor.tokens for contributor in commit.contributors]
+    proposal = commit.proposal
+    tokens = [contributor.tokens for contributor in commit.contributors]
     limit = result_size.TOLERATED * result_size.size_limit(run, base, tokens, proposal.members)
     if limit < math.inf and (
         reducers := {

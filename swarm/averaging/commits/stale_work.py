@@ -31,7 +31,8 @@ class DriftAge:
     def discard_if_stale(self, run: RunConfig, *, took_part: bool, replaces: bool) -> int:
         """Discard the drift if the newest commit has made it stale, and return its tokens. That commit `replaces` the
         one before or follows it. `took_part`: it has all that this peer had trained when its round began."""
-        ledger, now = self._ledger, Position.of(self._ledger.state)
+        ledger = self._ledger
+        now = Position.of(self._ledger.state)
         self._base = self._base_before_commit = self._base_before_commit if replaces else self._base
         if took_part or not ledger.pending_tokens:
             self._base = now

@@ -50,7 +50,9 @@ class Voters:
     `is_new_run`: this peer begins with the run's start, so it has missed nothing."""
 
     def __init__(self, context: RoundContext, fragment: int, *, is_new_run: bool) -> None:
-        self._context, self._fragment, self._me = context, fragment, context.keypair.peer_id
+        self._context = context
+        self._fragment = fragment
+        self._me = context.keypair.peer_id
         self._looked_at = -math.inf
         """This peer has not looked yet"""
         self._asleep_until = -math.inf if is_new_run else math.inf
@@ -148,7 +150,8 @@ class Voters:
         if weights and not weigh(weights, other.signers):
             return False
         # More votes count first, then more tokens, then the lower digest. An empty digest is the lowest.
-        theirs, ours = votes_of(weights, other.signers), votes_of(weights, mine.signers)
+        theirs = votes_of(weights, other.signers)
+        ours = votes_of(weights, mine.signers)
         return (theirs, other.tokens, mine.digest) > (ours, mine.tokens, other.digest)
 
     # -- two histories ----------------------------------------------------------------------------------------------
@@ -168,7 +171,8 @@ class Voters:
             ours = {peer_id for peer_id, status in here.items() if self._fragment not in status.abstains}
         else:
             signers = {peer_id for commit in found.commits for peer_id in commit.signers} - found.unattested
-            voters, theirs = own.contributors_at(common), there | signers
+            voters = own.contributors_at(common)
+            theirs = there | signers
             versions = range(common + 1, min(state.version, common + long_forks.SHORT_FORK_VERSIONS) + 1)
             ours = {self._me, *here}.union(*(commit.signers for number in versions if (commit := own.commit(number))))
         is_rebuilt = common is None and state.tokens > 0 and not state.contributor_history
@@ -194,7 +198,8 @@ class Voters:
 
     def _branch(self, state: Manifest, changes: Changes, supporters: set[str]) -> Branch:
         """`changes`: the newest that the owner is known to have signed. A manifest can claim any rollback."""
-        run, total = self._context.run, finality.total_tokens(self._context.run, changes)
+        run = self._context.run
+        total = finality.total_tokens(self._context.run, changes)
         last = scaling.last_contributions(state.contributor_history)
         rollback = min(state.control.changes.rollback_number, changes.rollback_number)
         rollback_tokens = state.control.rollback_tokens if rollback else 0
@@ -232,7 +237,8 @@ class Voters:
         return self._looked_at - self._outvoted[2] >= REFUSAL_S
 
     def _sides(self, own: CommitHistory, state: GlobalState, tip: Manifest, found: Reconciliation) -> long_forks.Sides:
-        holders, common = self._holders(), found.common or 0
+        holders = self._holders()
+        common = found.common or 0
         there = self.standing_at({tip.digest, *(commit.proposal.base for commit in found.commits[1:])})
         here = {
             peer_id

@@ -64,7 +64,8 @@ class DiLoCo(Method):
 def outer_settings(run: RunConfig, tokens: float = math.inf) -> tuple[float, float]:
     """(learning rate, momentum) of the outer step after which a fragment has `tokens`; inf: late in the run."""
     averaging = run.averaging
-    momentum, rate = averaging.outer_momentum, averaging.outer_learning_rate
+    momentum = averaging.outer_momentum
+    rate = averaging.outer_learning_rate
     if momentum is None:
         rounds = expected_rounds(run)
         if run.model.source is None and tokens < run.train.total_tokens:  # counted in rounds of the present length
@@ -87,7 +88,8 @@ def rate_of(momentum: float) -> float:
 def expected_rounds(run: RunConfig) -> float:
     """Rounds of each fragment if all are opened after enough tokens. Of the growing first rounds, the mean length
     counts."""
-    averaging, total = run.averaging, run.train.total_tokens
+    averaging = run.averaging
+    total = run.train.total_tokens
     growing = min(averaging.ramp_tokens, total)
     middle = (round_tokens(averaging, 0) + round_tokens(averaging, growing)) / 2
     return growing / middle + (total - growing) / averaging.tokens_per_round

@@ -94,7 +94,8 @@ def median_(rows: Sequence[torch.Tensor], scratch: torch.Tensor, *, out: torch.T
     """
     rows = list(rows)
     for exchange in median_exchanges(len(rows)):
-        low, high = rows[exchange.low], rows[exchange.high]
+        low = rows[exchange.low]
+        high = rows[exchange.high]
         if exchange.keep_smaller and exchange.keep_larger:
             torch.minimum(low, high, out=scratch)
             torch.maximum(low, high, out=high)
@@ -117,12 +118,16 @@ def _merge_exchange(count: int) -> list[tuple[int, int]]:
     top = 1 << max(0, (count - 1).bit_length() - 1)
     step = top if count > 1 else 0
     while step:
-        reach, offset, distance = top, 0, step
+        reach = top
+        offset = 0
+        distance = step
         while True:
             pairs += [(i, i + distance) for i in range(count - distance) if i & step == offset]
             if reach == step:
                 break
-            distance, reach, offset = reach - step, reach >> 1, step
+            distance = reach - step
+            reach = reach >> 1
+            offset = step
         step >>= 1
     return pairs
 
@@ -299,7 +304,8 @@ def _chance(values: Vector) -> float:
 def inner_products(contributions: Mapping[str, Vector]) -> Products:
     """The inner product of each pair of contributions. If a square is too large for fp32 it is infinite, and other
     products may be NaN."""
-    names, numel = sorted(contributions), next(iter(contributions.values())).numel()
+    names = sorted(contributions)
+    numel = next(iter(contributions.values())).numel()
     total = torch.zeros(len(names), len(names), dtype=torch.float64)
     for span in cache_strides(numel, len(names)):
         total += _gram([contributions[peer_id][span] for peer_id in names])
@@ -326,7 +332,8 @@ def _center(vectors: Mapping[str, tuple[Vector, float]]) -> tuple[torch.Tensor, 
 
     The median overwrites the scaled copies of each stride, so these are made again for the distances, from the cache.
     """
-    numel, count = next(iter(vectors.values()))[0].numel(), len(vectors)
+    numel = next(iter(vectors.values()))[0].numel()
+    count = len(vectors)
     center = torch.empty(numel)
     squares: dict[str, list[float]] = {peer_id: [] for peer_id in vectors}
     for span in cache_strides(numel, count):

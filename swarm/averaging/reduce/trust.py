@@ -69,7 +69,8 @@ class PaceTracker:
         """Peer id -> tokens that are believed, of those that each contributor to the round to `version` claims."""
         if len(tokens) < MIN_CONTRIBUTORS:
             return dict(tokens)
-        usual, supports = statistics.median(tokens.values()), [self._support(peer_id, version) for peer_id in tokens]
+        usual = statistics.median(tokens.values())
+        supports = [self._support(peer_id, version) for peer_id in tokens]
         unknown = 1.0 if 2 * supports.count(None) < len(tokens) else SLACK
         return {
             peer_id: max(1, min(count, int(usual * (unknown if support is None else support))))
@@ -79,7 +80,8 @@ class PaceTracker:
     def saw(self, tokens: Mapping[str, int], *, version: int) -> None:
         """Record the claimed tokens of an applied commit. It may replace an earlier commit of the same version."""
         self._forget_since(version)
-        believed, usual = self.believed(tokens, version=version), statistics.median(tokens.values())
+        believed = self.believed(tokens, version=version)
+        usual = statistics.median(tokens.values())
         for peer_id, count in believed.items():
             past = self._pasts.pop(peer_id, None) or _Past(last=version - 1)
             if len(tokens) >= MIN_CONTRIBUTORS:
@@ -120,7 +122,8 @@ class Trust:
         self._fragment = fragment
         self._bus = bus
         self._trusts = run.trusts
-        self._averaging, self._is_exact = run.averaging, run.averaging.method.is_exact
+        self._averaging = run.averaging
+        self._is_exact = run.averaging.method.is_exact
         self._is_robust = run.averaging.robust and not self._is_exact
         self._measures_work = self._is_robust and run.loop is None
         """The optimizer of a training script can take steps of any length"""
@@ -174,7 +177,8 @@ class Trust:
         warm = {p: warmth[p] for p in major if p in warmth}
         values = {p: contributions[p] for p in major}
         found = self._compare(values, {p: believed[p] for p in major}, warm, major, plausible_below, has_roster)
-        factors, kept = nothing | found.factors, nothing | found.kept
+        factors = nothing | found.factors
+        kept = nothing | found.kept
         norm_per_token = statistics.median(float(contributions[p][:].norm()) / count for p, count in major.items())
         for p in with_work.keys() - major.keys():
             norm = float(contributions[p][:].norm())

@@ -85,7 +85,8 @@ def chosen_by_speed(run: RunConfig, roster: Roster, ranked: Sequence[str], chall
 
 def seating_for(context: RoundContext, state: GlobalState) -> Seating | None:
     """What an opener adds to the round that follows `state`."""
-    run, roster = context.run, state.control.roster
+    run = context.run
+    roster = state.control.roster
     applicants = ranked_applicants(context, state)
     rotates = context.has_personal_texts()
     if roster is None:
@@ -104,7 +105,8 @@ def endorsement(context: RoundContext, state: GlobalState, proposal: RoundPropos
     """The applicants of a proposal that this member endorses: bit i stands for the i-th one."""
     if proposal.seating is None:
         return 0
-    run, roster = context.run, state.control.roster
+    run = context.run
+    roster = state.control.roster
     ranked = ranked_applicants(context, state)
     places = run.averaging.seats if roster is None else roster.open_places(run)
     best = set(ranked[: places + reserve_places(run.averaging.seats)])
@@ -121,7 +123,8 @@ def _announced_flops(context: RoundContext) -> dict[str, float]:
 
 def _challengers(context: RoundContext, state: GlobalState) -> list[str]:
     """Those of the reserve, and the best ones outside the roster. The owner's peer always gets a seat."""
-    run, roster = context.run, state.control.roster
+    run = context.run
+    roster = state.control.roster
     assert roster is not None
     reserve = roster.with_role("reserve")
     ranked = ranked_applicants(context, state)
@@ -133,17 +136,21 @@ def _challengers(context: RoundContext, state: GlobalState) -> list[str]:
 
 def ranked_applicants(context: RoundContext, state: GlobalState) -> list[str]:
     """The peers that this one would admit, best first. Without a roster, these are the trainers of another fragment."""
-    run, fragment, roster = context.run, state.fragment, state.control.roster
+    run = context.run
+    fragment = state.fragment
+    roster = state.control.roster
     others = _other_rosters(context, fragment)
     if roster is None:
         return next((other.with_role("trainer") for other in others.values()), [])
-    listed, statuses = set(roster.peers), context.directory.alive()
+    listed = set(roster.peers)
+    statuses = context.directory.alive()
     networks = {peer_id: network_of(context.endpoint.observed_maddr(peer_id) or "") for peer_id in statuses}
     taken = Counter(networks[peer_id] for peer_id in listed if peer_id in networks)
     followed = {index for index, other in others.items() if index < fragment and roster.follows(other)}
     ranks: dict[str, tuple[bool, bool, int, float]] = {}
     for peer_id in sorted(statuses.keys() - listed, key=roster.ticket):
-        status, network = statuses[peer_id], networks[peer_id]
+        status = statuses[peer_id]
+        network = networks[peer_id]
         if status.tip(fragment) is None or status.duty == "waiting" or status.leaving:
             continue
         first = min(status.held())
@@ -162,7 +169,8 @@ def invitees(
 ) -> set[str]:
     """Those of `holders` that are invited to the round that follows a state with a roster: its peers, and some guests.
     The first round of a roster has room for all, because those who got no seat have trained until then."""
-    roster, fragment = state.control.roster, state.fragment
+    roster = state.control.roster
+    fragment = state.fragment
     assert roster is not None
     current = [
         peer_id

@@ -65,5 +65,6 @@ class ResultInbox:
 def is_signed(proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult) -> bool:
     """Whether the reducer of this part has signed this result for these contributors."""
     named = [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
-    reducer, message = proposal.reducer_of(proposal.parts[part]), result.message(proposal.id, part, named)
+    reducer = proposal.reducer_of(proposal.parts[part])
+    message = result.message(proposal.id, part, named)
     return result.fits(len(named)) and verify(reducer, message, bytes.fromhex(result.signature))

@@ -69,10 +69,12 @@ class Invitations:
         """Invite all members, including this peer, and return their answers.
 
         Dispensable stragglers count as failed unless they answer before the last of the others."""
-        clock, me = asyncio.get_running_loop().time, self._context.keypair.peer_id
+        clock = asyncio.get_running_loop().time
+        me = self._context.keypair.peer_id
         began, replies = clock(), Replies()
         self._coming = proposal.id, set()
-        reducers, dispensable = set(proposal.reducers), self._stragglers.dispensable(proposal.members)
+        reducers = set(proposal.reducers)
+        dispensable = self._stragglers.dispensable(proposal.members)
         contacts = self._context.directory.contacts(proposal.members, max_maddrs=MADDRS_PER_MEMBER)
         invitation = RoundInvitation(proposal=proposal, contacts=contacts).model_dump()
         # idle keys must not lengthen the wait, but before the first commit all members are strangers
@@ -161,7 +163,8 @@ class Invitations:
         self, answer: dict[str, Any], proposal: RoundProposal, member: int, tokens: int, replies: Replies
     ) -> bool:
         """Record a member's signature. Returns False if it is missing or invalid."""
-        said, endorsed = answer.get("signature", ""), answer.get("endorsed", 0)
+        said = answer.get("signature", "")
+        endorsed = answer.get("endorsed", 0)
         if not proposal.is_endorsement(endorsed):
             return False
         with contextlib.suppress(ValueError, TypeError):

@@ -75,13 +75,16 @@ class PartChecker:
     """Recomputes randomly chosen results of one fragment's rounds."""
 
     def __init__(self, context: RoundContext, applier: CommitApplier, trust: Trust) -> None:
-        self._context, self._applier, self._trust = context, applier, trust
+        self._context = context
+        self._applier = applier
+        self._trust = trust
         self._me = context.keypair.peer_id
         self._checking: asyncio.Task[None] | None = None
 
     def check_random_part(self, commit: Commit) -> None:
         """Start to recompute a part of the applied commit, if one is drawn. Call this before `trust` records it."""
-        before, proposal = self._applier.ledger.previous, commit.proposal
+        before = self._applier.ledger.previous
+        proposal = commit.proposal
         is_busy = self._checking is not None and not self._checking.done()
         if is_busy or before is None or self._context.run.averaging.method.is_exact:
             return
@@ -101,11 +104,13 @@ class PartChecker:
         run = self._context.run
         if self._me not in proposal.members or (run.is_private and run.trusts(self._me)):
             return None
-        usual, reputation = CHECKED / max(1, len(proposal.members) - 1), self._context.reputation
+        usual = CHECKED / max(1, len(proposal.members) - 1)
+        reputation = self._context.reputation
         roster = self._applier.roster_before
         if roster is not None and self._me in (reserve := roster.with_role("reserve")):
             usual = CHECKED_BY_RESERVE / len(reserve)
-        chance, chosen = self._context.chance, []
+        chance = self._context.chance
+        chosen = []
         for index, part in enumerate(proposal.parts):
             reducer = proposal.reducer_of(part)
             rate = reputation.check_rate(reducer, usual)
@@ -114,7 +119,8 @@ class PartChecker:
         return max(chosen)[-1] if chosen else None
 
     async def _check(self, commit: Commit, index: int, before: _Before) -> None:
-        reducer, reputation = commit.proposal.reducer_of(commit.proposal.parts[index]), self._context.reputation
+        reducer = commit.proposal.reducer_of(commit.proposal.parts[index])
+        reputation = self._context.reputation
         clock = asyncio.get_running_loop().time
         committed_at = clock() - self._applier.last_apply_s
         checked_at = clock()
@@ -138,19 +144,25 @@ class PartChecker:
     async def _is_made_again(self, commit: Commit, index: int, before: _Before) -> bool:
         """Returns True if the recomputed result matches, and False if it cannot be checked. Raises WrongWork if it
         differs, and NetworkError if the reducer does not provide all inputs."""
-        proposal, part, result = commit.proposal, commit.proposal.parts[index], commit.results[index]
+        proposal = commit.proposal
+        part = commit.proposal.parts[index]
+        result = commit.results[index]
         data = self._context.results.get(result.hash) or await self._applier.results.log.read(result.hash)
         work = await self._fetch(commit, index) if data is not None else None
         if data is None or work is None:
             return False
         if _moved_weight(work.believed, before.believed) > MOST_MOVED:
             raise WrongWork("it used the wrong weights for the contributors")
-        num_blocks, fine = part.end - part.start, self._applier.layout.fine_in(part.start, part.end)
-        known, bits, claimed = before.contributor_history, proposal.bits, commit.contributions
+        num_blocks = part.end - part.start
+        fine = self._applier.layout.fine_in(part.start, part.end)
+        known = before.contributor_history
+        bits = proposal.bits
+        claimed = commit.contributions
         warm = {} if proposal.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
         def is_same() -> bool:
-            shape, codec = PartShape(num_blocks, fine, bits), codec_of(self._context.run, bits)
+            shape = PartShape(num_blocks, fine, bits)
+            codec = codec_of(self._context.run, bits)
             values = in_parts.open_contributions(work.contributions, shape, self._context.states.transient.keep, codec)
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
             weighting = self._trust.judge(values, work.believed, warm, claimed, *bounds, proposal.has_roster)
@@ -176,8 +188,11 @@ class PartChecker:
 
     async def _fetch(self, commit: Commit, index: int) -> _Work | None:
         """All that a result was made from. None: this peer does not know where the feedback comes from."""
-        proposal, part, result = commit.proposal, commit.proposal.parts[index], commit.results[index]
-        reducer, num_blocks = proposal.reducer_of(part), part.end - part.start
+        proposal = commit.proposal
+        part = commit.proposal.parts[index]
+        result = commit.results[index]
+        reducer = proposal.reducer_of(part)
+        num_blocks = part.end - part.start
 
         async def ask(item: str | int, *, size: int = 0, data_hash: str = "") -> Answer:
             asked = {"fragment": proposal.fragment, "worksheet": result.worksheet, "item": item}
@@ -218,7 +233,8 @@ class PartChecker:
     def _knows_feedback(self, proposal: RoundProposal, part: Part, worksheet: Worksheet, earlier: object) -> bool:
         """Whether the feedback is what an earlier result has left. False: this peer has not seen that commit. Raises
         WrongWork where it is something else."""
-        version, history = worksheet.feedback_version, self._applier.history
+        version = worksheet.feedback_version
+        history = self._applier.history
         if not proposal.version - MAX_FEEDBACK_VERSIONS <= version < proposal.version:
             raise WrongWork("its feedback is too old")
         if history.commit(version) is None:
@@ -242,7 +258,8 @@ class _Work:
 
 def _moved_weight(believed: Mapping[str, int], expected: Mapping[str, int]) -> float:
     """The share of the total weight that went to other contributors than expected."""
-    shares, usual = policy.contribution_shares(believed), policy.contribution_shares(expected)
+    shares = policy.contribution_shares(believed)
+    usual = policy.contribution_shares(expected)
     return math.fsum(abs(share - usual[peer_id]) for peer_id, share in shares.items()) / 2
 
 

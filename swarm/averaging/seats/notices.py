@@ -36,7 +36,9 @@ class RosterWatch:
     """Follows one fragment's commits through its neighbors' notices. Runs on the network's event loop."""
 
     def __init__(self, context: RoundContext, applier: CommitApplier) -> None:
-        self._context, self.applier, self.fragment = context, applier, applier.fragment
+        self._context = context
+        self.applier = applier
+        self.fragment = applier.fragment
         self.view: RosterView | None = None
         """The view of the roster. It is None if the fragment has never had one, as far as this peer knows"""
         self.notice: RosterNotice | None = None
@@ -83,8 +85,11 @@ class RosterWatch:
 
     def update_from_state(self, now: float, commit: Commit | None = None) -> None:
         """Update the view and the notice from this peer's own state. `commit` is the one that was just applied."""
-        state, view = self.applier.ledger.state, self.view
-        is_first, is_news, self._digest = not self._digest, state.digest != self._digest, state.digest
+        state = self.applier.ledger.state
+        view = self.view
+        is_first = not self._digest
+        is_news = state.digest != self._digest
+        self._digest = state.digest
         if not (is_news or commit) or (view is not None and not view.is_own and view.version > state.version):
             return
         roster = state.control.roster or (view.roster if view is not None else None)
@@ -109,7 +114,9 @@ class RosterWatch:
             self._keep(RosterNotice(commit=commit, roster=before, contacts=contacts), source="")
 
     def _keep(self, notice: RosterNotice, *, source: str) -> None:
-        self.notice, self._encoded, self._source = notice, b"", source
+        self.notice = notice
+        self._encoded = b""
+        self._source = source
 
     # -- notices of others ------------------------------------------------------------------------------------------
 
@@ -125,7 +132,8 @@ class RosterWatch:
         sources = [p for p in newer if p not in self._shunned and (self.view is not None or p in self.applier.known)]
         if not sources:
             return
-        chance, self._ask_at = self._context.chance, math.inf
+        chance = self._context.chance
+        self._ask_at = math.inf
         holders = [peer_id for peer_id, status in statuses.items() if status.tip(self.fragment) is not None]
         if duty == "waiting" and self.notice is not None and chance.random() * len(holders) >= len(sources):
             self._ask_at = now + NOTICE_PAUSE_S  # the neighbor that was drawn has nothing newer
@@ -162,7 +170,8 @@ class RosterWatch:
 
     def _believed(self, offers: Mapping[str, RosterNotice], now: float) -> list[str]:
         """The peers whose notices this one believes. A newcomer believes its join command, as it does for the model."""
-        view, state = self.view, self.applier.ledger.state
+        view = self.view
+        state = self.applier.ledger.state
         trusted = self._context.trusted if view is None or not view.is_confirmed else ()
         recent = recent_contributors(state.contributor_history, state.version)
         return [
@@ -184,7 +193,8 @@ class RosterWatch:
 
         async def ask(peer_id: str) -> RosterNotice | None:
             try:
-                header, size = {"fragment": self.fragment}, MAX_ROSTER_NOTICE_BYTES
+                header = {"fragment": self.fragment}
+                size = MAX_ROSTER_NOTICE_BYTES
                 _, body = await self._context.call(
                     peer_id, "roster_notice", header, deadline_s=NOTICE_S, max_answer=size
                 )

@@ -104,7 +104,8 @@ def patience_s(run: RunConfig, push_s: float = 0.0) -> float:
 
 
 def view_of_notice(run: RunConfig, notice: RosterNotice, now: float) -> RosterView:
-    commit, proposal = notice.commit, notice.commit.proposal
+    commit = notice.commit
+    proposal = notice.commit.proposal
     assert proposal.seating is not None
     after = commit.roster_after(run, notice.roster)
     claims = {peer_id: commit.supported_tokens[peer_id] for peer_id in commit.used}

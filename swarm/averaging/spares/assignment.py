@@ -49,7 +49,8 @@ class _Assignment:
 
     def __init__(self, peers: Mapping[str, SpareCandidate], sizes: Sequence[int]) -> None:
         self.kept: dict[str, set[int]] = {peer_id: set() for peer_id in peers}
-        self._peers, self._sizes = peers, sizes
+        self._peers = peers
+        self._sizes = sizes
         self._room = {peer_id: peer.room_bytes for peer_id, peer in peers.items()}
         self._ranked: dict[int, list[str]] = {}
 

@@ -117,7 +117,10 @@ class LastHolders:
     def _watch_others(self, own: Mapping[int, GlobalState], statuses: Mapping[str, Status]) -> None:
         """What a peer does that takes part."""
         trained = min((state.tokens for state in own.values() if state.tokens), default=0)
-        known, vacant, unusable, held = {}, [], [], set()
+        known = {}
+        vacant = []
+        unusable = []
+        held = set()
         is_whole = True
         for index in sorted(set(range(len(self._specs))) - own.keys()):
             holders = {p: tip.tokens for p, status in statuses.items() if (tip := status.tip(index)) is not None}
@@ -241,7 +244,8 @@ def is_outdated(tokens: int, trained: int) -> bool:
 async def leave_copy(spares: SpareCopies, applier: CommitApplier) -> None:
     """Return once a holder can give up its fragment without losing training: another peer has it, or it is a spare
     copy on this peer's disk. Until then, the fragment stays where other peers can fetch it."""
-    context, index = applier.context, applier.fragment
+    context = applier.context
+    index = applier.fragment
     has_warned = False
     while not any(status.tip(index) for status in context.directory.alive().values()):
         state = applier.ledger.state

@@ -82,7 +82,8 @@ class Rebuilder:
     async def rebuild(self, applier: CommitApplier) -> bool:
         """Wait for a peer with the state of a lost fragment to come back, and rebuild it if that is allowed. False: it
         is not lost. Raises StateError if its neighbors cannot be downloaded."""
-        loop, index = asyncio.get_running_loop(), applier.fragment
+        loop = asyncio.get_running_loop()
+        index = applier.fragment
         deadline = self._holders.vacant_since.get(index, loop.time()) + LOST_AFTER_S
         self.is_waiting = True
         try:
@@ -141,7 +142,8 @@ class Rebuilder:
         before = max((other for other in tips if other < index), default=None)
         after = min((other for other in tips if other > index), default=None)
         states = [await self._state(other) for other in (before, after) if other is not None]
-        spec, layout = self._fragments[index], self._layouts[index]
+        spec = self._fragments[index]
+        layout = self._layouts[index]
         blocks_at = self._initial_model.blocks_at()
         blocks: dict[int, dict[str, torch.Tensor]] = {}
         for state in states:
@@ -207,7 +209,8 @@ def interpolate_blocks(
             if before in found and after in found:
                 assert before is not None and after is not None
                 share = (number - before) / (after - before)
-                low, high = torch.mul(found[before], 1 - share), torch.mul(found[after], share)
+                low = torch.mul(found[before], 1 - share)
+                high = torch.mul(found[after], share)
                 result[f"{blocks_at}.{number}.{inside}"] = torch.add(low, high)
             elif found:
                 [only] = found.values()

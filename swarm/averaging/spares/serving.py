@@ -102,7 +102,8 @@ class SpareCopies:
     async def donor(self, fragment: int) -> Donor:
         """Serves the copy, which stays open while there are requests. Raises PeerRefused if there is none."""
         async with self._opening:
-            tip, opened = self._store.tips().get(fragment), self._open.get(fragment)
+            tip = self._store.tips().get(fragment)
+            opened = self._open.get(fragment)
             if tip is not None and (opened is None or opened.state.digest != tip.digest):
                 state = await self.read(fragment)
                 if state is not None and opened is not None:

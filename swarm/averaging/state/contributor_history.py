@@ -98,7 +98,8 @@ def is_membership_shock(before: ContributorHistory, now: ContributorHistory, *, 
     Shares are capped as in the average, so that no peer can cause a shock by claiming tokens. There is none while more
     peers contribute than one commit has places for, since a peer without a place has not left.
     """
-    old, new = recent_contributors(before, version - 1), recent_contributors(now, version)
+    old = recent_contributors(before, version - 1)
+    new = recent_contributors(now, version)
     if not old or len(now) > policy.MAX_MEMBERS:
         return False  # in the first round there is no momentum yet
     here = policy.contribution_shares({entry.peer_id: entry.tokens for entry in now if entry.version == version})

@@ -82,7 +82,9 @@ class Drift:
         parameters: Mapping[str, torch.nn.Parameter],
         before_write: BeforeWrite = lambda: None,
     ) -> None:
-        self._layout, self._parameters, self._before_write = layout, parameters, before_write
+        self._layout = layout
+        self._parameters = parameters
+        self._before_write = before_write
         self._owed: list[_Update] = []
         """The updates that are owed, in the order in which they apply"""
 
@@ -202,7 +204,9 @@ class GradientAccumulator:
         *,
         keeps_error: bool = False,
     ) -> None:
-        self._layout, self._parameters, self._before_write = layout, parameters, before_write
+        self._layout = layout
+        self._parameters = parameters
+        self._before_write = before_write
         self._keeps_error = keeps_error
         self._sum = torch.zeros(layout.numel)
         self._tokens = 0
@@ -233,7 +237,8 @@ class GradientAccumulator:
         self._sum = self._sum + values[:] * tokens
 
     def discard(self, global_weights: Vector) -> None:
-        self._sum, self._tokens = torch.zeros_like(self._sum), 0
+        self._sum = torch.zeros_like(self._sum)
+        self._tokens = 0
 
 
 class NoDrift:

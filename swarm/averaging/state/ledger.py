@@ -339,7 +339,8 @@ class Ledger:
             if self._absorbed and self._absorbed[-1].proposal_id == applied.proposal_id:
                 self._absorbed.pop()
         self._work.move(self.merge_base(self.state), self.merge_base(applied.before))
-        self.state, self._applied = applied.before, None
+        self.state = applied.before
+        self._applied = None
 
     @_alone
     def adopt(
@@ -384,7 +385,9 @@ class Ledger:
         self._passed_over.clear()
         self._absorbed.extend(settled)
         self._passed_over.extend(passed_over.values())
-        before, self.state, self._applied = self.state, state, None
+        before = self.state
+        self.state = state
+        self._applied = None
         self._discard_after_rollback(before)
 
     def snapshot(self) -> tuple[GlobalState, UnfinishedWork]:

@@ -95,7 +95,8 @@ def round_tokens(averaging: AveragingConfig, tokens: int) -> int:
     """Tokens of a usual round after `tokens` are trained: they grow linearly from `first_round_tokens`. An untrained
     model needs short rounds: from random weights, rounds of 20 inner steps cost no loss, rounds of 65 cost 12 %, or 9 %
     if they grow to that length. Once the model is trained, 65 cost nothing."""
-    first, full = averaging.first_round_tokens, averaging.tokens_per_round
+    first = averaging.first_round_tokens
+    full = averaging.tokens_per_round
     if not first or tokens >= averaging.ramp_tokens:
         return full
     return first + (full - first) * tokens // averaging.ramp_tokens

@@ -85,8 +85,10 @@ class ChosenRows:
         warn: Callable[[str], None],
     ) -> ChosenRows:
         length = model.prompt_format.sequence_length
-        rows, windows = text.rows(), text.windows(model.tokenizer, length if model.run else min(length, LONGEST_WINDOW))
-        some_rows, some_windows = spread(rows, most or len(rows)), spread(windows, sequences or len(windows))
+        rows = text.rows()
+        windows = text.windows(model.tokenizer, length if model.run else min(length, LONGEST_WINDOW))
+        some_rows = spread(rows, most or len(rows))
+        some_windows = spread(windows, sequences or len(windows))
         if (left := len(some_rows) + len(some_windows)) < (total := len(rows) + len(windows)):
             warn(CardNote(f"only {left:,} of the {total:,} rows were used"))
         chosen = {text.name: some_rows} if rows else {}
@@ -101,7 +103,8 @@ class ChosenRows:
             return {}
         measured = task_accuracy.measure_model(self.model, dataset, subset, None, partial(on_progress, "loss"))
         rows = [dataset.examples[index].sequences[0] for index in subset.losses]
-        nats, targets = sum(filter(None, row_scores(measured, subset)["loss"])), sum(row.num_targets for row in rows)
+        nats = sum(filter(None, row_scores(measured, subset)["loss"]))
+        targets = sum(row.num_targets for row in rows)
         num_bytes = max(1, sum(target_bytes(row, dataset.tokenizer) for row in rows))
         loss = Loss(source, "answers" if self.rows else "causal", nats / targets, nats / num_bytes, targets, len(rows))
         return {**overall([loss]), "held_out": [dataclasses.asdict(loss)]}
@@ -194,7 +197,8 @@ def with_columns(rows: list[Row], source: SourceConfig, files: LocalFiles | None
     """Give rows the columns of their files, which a user's metric reads. A sample keeps only what is learned.
 
     They get the keys `row` and `has_messages`, as far as their files are on this machine or on the hub."""
-    wanted, found = {_key(row) for row in rows if "row" not in row}, dict[str, Row]()
+    wanted = {_key(row) for row in rows if "row" not in row}
+    found = dict[str, Row]()
     with contextlib.suppress(SwarmError):
         for key, cells in _cells(source, files) if wanted else ():
             if key in wanted:

@@ -41,7 +41,8 @@ def report_lines(report: Mapping[str, Any]) -> list[str]:
 
 def markdown(report: Mapping[str, Any]) -> str:
     """The report for a model card; empty if nothing was measured."""
-    report, found = _without_local_names(report), []
+    report = _without_local_names(report)
+    found = []
     if "comparison" in report:
         card, how = _comparison(report)
         found += [scorecard_markdown(card.model_copy(update={"samples": []}), **how), ""]  # the rows may be private
@@ -143,7 +144,8 @@ def _has_exact_matches(score: Mapping[str, Any]) -> bool:
 
 
 def _accuracy(score: Mapping[str, Any]) -> list[str]:
-    share, rows = score["quasi_exact_match"], score["questions"]
+    share = score["quasi_exact_match"]
+    rows = score["questions"]
     name = printable(score["name"], max_chars=28)
     if rows < FEWEST_PERCENT_ROWS:
         return [name, format_share(share, rows), "-", "-", str(rows)]

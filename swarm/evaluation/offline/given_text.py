@@ -44,7 +44,8 @@ class GivenText:
 
     def rows(self) -> list[Row]:
         """The chats, pairs, prompts and tasks."""
-        rng, rows = seeded_rng("given tasks"), []
+        rng = seeded_rng("given tasks")
+        rows = []
         for sample in self.samples:
             if sample.kind == "chat":
                 rows.append(json.loads(sample.text))
@@ -85,7 +86,8 @@ def _opening_key(sample: Sample) -> bytes:
 def is_run_text(run: RunConfig, files: LocalFiles, data: str) -> bool:
     """Whether `data` has the files that the run trained on, or copies of them. If the run's own `files` are not on this
     machine, the names decide."""
-    path, own = Path(data).expanduser().resolve(), _training_paths(run, _local_files(files))
+    path = Path(data).expanduser().resolve()
+    own = _training_paths(run, _local_files(files))
     if not path.exists():
         return False
     if any(one.resolve().is_relative_to(path) for one in own):
@@ -126,7 +128,8 @@ def read_given_text(
     run with rewards, whose rows need no answer. Raises SwarmError."""
     if not (Path(data).expanduser().exists() or glob.has_magic(data)):
         raise ConfigError(f"there is no file or folder {data}", do="check the path")
-    text, named = choose_text(data), prompt_field is not None or text_field is not None
+    text = choose_text(data)
+    named = prompt_field is not None or text_field is not None
     own_sources = [] if run is None else list(run.named_sources().values())
     encoding = encoding or next((own.encoding for own in own_sources if own.encoding), "")
     plain = SourceConfig(

@@ -117,7 +117,8 @@ def with_parsed_replies(harness_model: Any, *, as_chat: bool) -> Any:
 
         def _answer(self, request: Any) -> str:
             """The task's stop strings and its length are meant for the answer, and not for the thought before it."""
-            context, options = request.args[0], dict(normalize_gen_kwargs(request.args[1], self.max_gen_toks))
+            context = request.args[0]
+            options = dict(normalize_gen_kwargs(request.args[1], self.max_gen_toks))
             self._prompt, until = self.tok_encode(context), options["until"]
             if reply_parser(self.tokenizer).may_think(self._prompt):
                 room = self.max_length - len(self._prompt) - options["max_gen_toks"]

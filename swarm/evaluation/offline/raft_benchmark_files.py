@@ -155,7 +155,8 @@ def _listed(path: Path) -> list[str]:
 def _parquet(path: Path) -> Table:
     try:
         with pyarrow.parquet.ParquetFile(path) as file:
-            rows, schema = file.read().to_pylist(), file.schema_arrow
+            rows = file.read().to_pylist()
+            schema = file.schema_arrow
     except (OSError, pyarrow.ArrowInvalid) as error:
         raise ConfigError(f"{path} is not parquet", why=one_line(error), do="download it again") from None
     try:  # `datasets` keeps the names of a ClassLabel here

@@ -56,7 +56,9 @@ def _ask_task(
     for question in raft_benchmark.questions(task):
         trials.setdefault(question.trial, []).append(question)
     asked = {trial: found[:questions_max] for trial, found in trials.items()}
-    total, done, shortened = sum(map(len, asked.values())), 0, 0
+    total = sum(map(len, asked.values()))
+    done = 0
+    shortened = 0
     matches, f1s = [], []
     for found in asked.values():
         fitted = [_fitting(target, question.prompt) for question in found]
@@ -94,7 +96,9 @@ def measure_model(
     on_progress: Callable[[int, int], None],
 ) -> Measurement:
     """Measure all of `subset`. Without a time limit, prompts of similar length can share a batch."""
-    measured, examples, total = Measurement(dataset), dataset.examples, sum(map(len, subset))
+    measured = Measurement(dataset)
+    examples = dataset.examples
+    total = sum(map(len, subset))
     order = sorted(subset.answers, key=lambda index: (examples[index].max_tokens, len(examples[index].prompt)))
     measured.measure(
         target.model, target.prompt_format, Subset(subset.losses, order), reward=reward, on_progress=on_progress

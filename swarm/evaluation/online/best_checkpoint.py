@@ -41,9 +41,11 @@ def keep_if_best(
         run = states[0].control.changes.applied_to(run)
     record = read_validations(store)
     if record is None or record.held_out != result.held_out:
-        best, curve = None, extend_curve((), result)
+        best = None
+        curve = extend_curve((), result)
     else:
-        best, curve = record.best, extend_curve(record.curve, result)
+        best = record.best
+        curve = extend_curve(record.curve, result)
         if states is not None and is_best_rolled_back(store, states[0]):
             best = None
     if best is None and states is None and result.swarm_tokens:
@@ -68,14 +70,18 @@ def is_overfitting(record: ValidationRecord, run: RunConfig | None = None) -> bo
     is_early = run is not None and run.phase_at(record.newest.swarm_tokens - 1) < len(run.phases) - 1
     if is_early and not is_collapsed(record.newest.loss, record.best.loss):
         return False
-    best, last = record.best, record.curve[-2:]
+    best = record.best
+    last = record.curve[-2:]
     is_worse = [one.swarm_tokens > best.swarm_tokens and record.is_worse_than_best(one) for one in last]
     return best.swarm_tokens > 0 and is_worse == [True, True]
 
 
 def overfitting_warning(record: ValidationRecord, advice: str = KEPT) -> Warning:
-    first, best, newest = record.first, record.best, record.newest
-    name, (start, peak, now) = newest.score[0], (f"{one.score[1]:.3f}" for one in (first, best, newest))
+    first = record.first
+    best = record.best
+    newest = record.newest
+    name = newest.score[0]
+    start, peak, now = (f"{one.score[1]:.3f}" for one in (first, best, newest))
     if is_collapsed(newest.loss, best.loss):
         return Warning(
             f"the model has collapsed on held-out text (loss {best.loss:.3f} at {format_count(best.swarm_tokens)}"

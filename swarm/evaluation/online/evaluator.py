@@ -78,7 +78,8 @@ class Evaluator:
     held-out text."""
 
     def __init__(self, peer: MeasuredPeer) -> None:
-        self._peer, self.budget = peer, TimeBudget(peer)
+        self._peer = peer
+        self.budget = TimeBudget(peer)
         self.between: Callable[[], None] = lambda: None
         """Called before each forward pass; may raise to abort"""
         tensors = (tensor for index in range(peer.run.fragments) for tensor in peer.tensors(index).values())
@@ -105,7 +106,8 @@ class Evaluator:
 
     @functools.cached_property
     def held_out(self) -> ValidationSet:
-        peer, entry = self._peer, self._peer.entry
+        peer = self._peer
+        entry = self._peer.entry
         if peer.run.objective.samples_answers and peer.reward is None:
             raise ConfigError("this peer has not loaded the run's reward")
         files = own_validation_files(peer.run, entry.files) or entry.files
@@ -124,7 +126,8 @@ class Evaluator:
 
     def close(self) -> None:
         """End the reward's process, for which another thread may be waiting. The next measurement starts a new one."""
-        reward, self._reward = self._reward, None
+        reward = self._reward
+        self._reward = None
         if reward is not None:
             reward.close()
 
@@ -210,11 +213,14 @@ class Evaluator:
 
     def measure_result(self, states: Sequence[GlobalState]) -> None:
         """After training, measure these weights and the original for `scorecard`, in the time that remains."""
-        peer, budget, subset = self._peer, self.budget, self.held_out.for_scorecard
+        peer = self._peer
+        budget = self.budget
+        subset = self.held_out.for_scorecard
         budget.is_training, end_s, trained = False, budget.spent_s + budget.scorecard_s, self.measurement(states)
         cache = BaseCache(peer.home.path, writable=False, say=lambda text: None)
         stored = StoredModelScorer(peer.run, states, peer.entry.base_folder, self._device, cache)
-        free_bytes, model = self._free_main_bytes(), None
+        free_bytes = self._free_main_bytes()
+        model = None
         with budget.spending("the result, by fragment") as on_progress:
             if peer.plan and peer.plan.planner.validates and all(map(peer.tensors, range(peer.run.fragments))):
                 model = self._held_model(states)
@@ -316,7 +322,9 @@ class Evaluator:
     ) -> None:
         """Half of the time is reserved for answers. A new measurement completes at least one batch of losses, and
         one of answers if they are short and the weights are in memory."""
-        peer, budget, began_s = self._peer, self.budget, self.budget.spent_s
+        peer = self._peer
+        budget = self.budget
+        began_s = self.budget.spent_s
         what = "the original" if into is self.original else "the model"
         if self._reward is None and peer.reward is not None:
             self._reward = Reward(peer.reward)

@@ -51,7 +51,8 @@ def describe_harm(first: Validation, result: Validation) -> str:
         return f"the reward has fallen from {first.reward:.2f} to {result.reward:.2f}" if change == "worse" else ""
     if is_worse and result.loss > (1 + CLEAR_SHARE) * first.loss:
         return f"the held-out loss has risen from {first.loss:.2f} to {result.loss:.2f}"
-    before, after = first.general_loss, result.general_loss
+    before = first.general_loss
+    after = result.general_loss
     if before is not None and after is not None and after > before + HARMFUL_NATS:
         return f"the loss on general text has risen from {before:.2f} to {after:.2f}, without a gain on held-out text"
     return ""

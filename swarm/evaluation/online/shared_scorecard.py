@@ -50,7 +50,8 @@ class SharedScorecard:
     """Answers other peers from its creation on. At the end, call `begin` and `finish` on the main thread."""
 
     def __init__(self, peer: ScoringPeer) -> None:
-        self._peer, self.card = peer, read_scorecard(peer.entry.store)
+        self._peer = peer
+        self.card = read_scorecard(peer.entry.store)
         self.evaluator = Evaluator(peer)
         self._owner = peer.run.access.owner if peer.run.access is not None else None
         self._will_measure = not peer.config.no_validation and (peer.config.role == "trainer" or peer.collects)
@@ -77,7 +78,8 @@ class SharedScorecard:
     def finish(self) -> None:
         """Add the scores, which can take minutes."""
         assert self.card is not None
-        peer, digests = self._peer, self.card.digests
+        peer = self._peer
+        digests = self.card.digests
         is_part = peer.plan is not None and peer.plan.fragment_span != (0, peer.run.fragments)
         # a friend with a part of the model would first have to download the rest of its frozen base
         self._will_measure &= self._owner in (None, peer.network.peer_id) or not is_part
@@ -186,7 +188,8 @@ class SharedScorecard:
         time.sleep(POLL_S * bool(self._served))  # the last answer is still being sent
 
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        is_pending, card = self._will_measure and self._peer.is_complete(), self.card
+        is_pending = self._will_measure and self._peer.is_complete()
+        card = self.card
         if card is None or not card.scores:
             return {"fallback" if self._is_fallback else "pending": is_pending, "own_rows": self._own_rows}, b""
         if len(self._served) < 10_000:

@@ -44,7 +44,9 @@ class SharedValidation:
     """Answers other peers from its creation on. `fetch` must not be called on the network's thread."""
 
     def __init__(self, run: RunConfig, network: Network, store: RunStore) -> None:
-        self._run, self._network, self._store = run, network, store
+        self._run = run
+        self._network = network
+        self._store = store
         self.held_out: str | None = None
         """Digest of this peer's validation set, once it is read"""
         self.first: Validation | None = None
@@ -79,7 +81,8 @@ class SharedValidation:
         return None
 
     def _peers_before(self) -> list[str]:
-        run, owner = self._run, self._run.access.owner if self._run.access is not None else None
+        run = self._run
+        owner = self._run.access.owner if self._run.access is not None else None
         others = [
             (peer_id != owner, peer_id)
             for peer_id, status in self._network.directory.alive().items()
@@ -90,7 +93,8 @@ class SharedValidation:
 
     def ask(self, peer_id: str) -> tuple[SharedResult | None, bool]:
         """A peer's newest result on the same rows, and whether more will come. Raises NetworkError, ValueError."""
-        network, digest = self._network, self.first.held_out if self.first else self.held_out
+        network = self._network
+        digest = self.first.held_out if self.first else self.held_out
         request = {"held_out": digest, "first": self.first is None}
         header, body = network.run(
             network.endpoint.call(peer_id, "validation", request, deadline_s=CALL_S, max_answer=MAX_RESULT_BYTES)
@@ -100,7 +104,8 @@ class SharedValidation:
 
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         # in this order, so that no last result is missed
-        is_validating, newest = self.is_validating, self.newest_loss or self.newest
+        is_validating = self.is_validating
+        newest = self.newest_loss or self.newest
         first = self.first if header.get("first") else None
         digest = self.first.held_out if self.first and not first else self.held_out
         if digest is not None and header.get("held_out") != digest:

@@ -76,7 +76,8 @@ class StageValidator:
         measured = attempted = -1
         try:
             while not self._closed.wait(POLL_S):
-                milestone, measurer = MILESTONES * peer.swarm_tokens() // self._budget.total_tokens, self._measurer()
+                milestone = MILESTONES * peer.swarm_tokens() // self._budget.total_tokens
+                measurer = self._measurer()
                 with contextlib.suppress(NetworkError):  # a stage is missing or busy
                     if measurer == peer.network.peer_id:
                         if milestone != measured:
@@ -99,7 +100,8 @@ class StageValidator:
     def _measurer(self) -> str | None:
         """This peer if it reads its own text, or the owner, or else the peer with the lowest id. None while a stage
         is missing, since waiting would use up the time budget, and while the stages return to earlier weights."""
-        peer, access = self._peer, self._peer.run.access
+        peer = self._peer
+        access = self._peer.run.access
         spans = {peer_id: range(*one.serving) for peer_id, one in peer.alive_statuses.items() if one.serving}
         if not all(any(index in span for span in spans.values()) for index in range(peer.run.fragments)):
             return None
@@ -118,7 +120,8 @@ class StageValidator:
 
     @functools.cached_property
     def _held_out(self) -> ValidationSet:
-        entry, cache = self._peer.entry, self._peer.home.path / "cache"
+        entry = self._peer.entry
+        cache = self._peer.home.path / "cache"
         files = self._own_files or entry.files
         return ValidationSet(self._peer.run, files=files, base=entry.base_folder, cache=cache, is_packed=True)
 
@@ -132,9 +135,12 @@ class StageValidator:
 
     def _measure(self) -> None:
         """The first result has as many rows as the time allows, and the later ones have the same."""
-        held_out, budget = self._held_out, self._budget
+        held_out = self._held_out
+        budget = self._budget
         first = self._record.first if self._record else self._stored_first()
-        subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
+        subset = held_out.subset_of(first)
+        measured = Measurement(held_out.dataset)
+        began_s = budget.spent_s
         rollback = self._newest_rollback()
         if first is None:
             self._shared.first = None

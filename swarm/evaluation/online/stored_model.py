@@ -110,11 +110,13 @@ class StoredModelScorer:
     ) -> None:
         """Add the outcomes of the first examples of `subset`: as many as pass each fragment in its share of the time
         and have room for their activations, but enough for a verdict. Raises SwarmError."""
-        examples, end = trained.dataset.examples, time.monotonic() + seconds
+        examples = trained.dataset.examples
+        end = time.monotonic() + seconds
         fewest_rows = FEWEST_ROWS + len({*trained.dataset.general} & {*subset.losses})
 
         def advance(held: HeldModel, into: Measurement, inputs: _Activations, deadline: float) -> _Activations:
-            outputs, num_bytes = _Activations(), 0
+            outputs = _Activations()
+            num_bytes = 0
             for index in list(inputs):
                 on_progress(state.fragment, len(self.states))
                 is_full = 4 * num_bytes > (1 - MEMORY_SHARE) * free_bytes

@@ -38,7 +38,9 @@ class TimeBudget:
     """Limits the time that scoring takes from training. Only one thread measures at a time."""
 
     def __init__(self, peer: TimedPeer, clock: Callable[[], float] = time.monotonic) -> None:
-        self._peer, self._clock, self._began = peer, clock, clock()
+        self._peer = peer
+        self._clock = clock
+        self._began = clock()
         self.spent_s = self.tokens_per_s = 0.0
         self.is_training = True
         self._scored_part: int | None = None
@@ -92,7 +94,9 @@ class TimeBudget:
     @contextlib.contextmanager
     def spending(self, what: str, *, blocks_training: bool = False) -> Iterator[Callable[[int, int], None]]:
         """Count the time of a measurement of `what`. Yields a function for its progress, which updates `spent_s`."""
-        began, spent_s, trainer = self._clock(), self.spent_s, self._peer.trainer
+        began = self._clock()
+        spent_s = self.spent_s
+        trainer = self._peer.trainer
         show_at = began + QUIET_S
 
         def on_progress(done: int, total: int) -> None:

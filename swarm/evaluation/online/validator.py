@@ -168,7 +168,8 @@ class Validator:
 
     def finish(self) -> None:
         """Measure the final weights after training, and wait for the result."""
-        self._finished_at, self._budget.is_training = time.monotonic(), False
+        self._finished_at = time.monotonic()
+        self._budget.is_training = False
         self._wake.set()
         timer = operations.StallTimer()
         with operations.track("validating the final weights"):
@@ -216,7 +217,8 @@ class Validator:
         if not isinstance(event, Round) or self._is_closed or not self._thread.is_alive():
             return
         snapshot = self._snapshot()
-        before, self._milestone = self._milestone, self._milestone_of(snapshot)
+        before = self._milestone
+        self._milestone = self._milestone_of(snapshot)
         if before < self._milestone < MILESTONES:
             self._waiting.append(snapshot if self._room > 2 else None)
             self._wake.set()
@@ -239,7 +241,9 @@ class Validator:
             self._evaluator.close()
 
     def _measure_forever(self) -> None:
-        snapshot, is_extra, is_last = self._start, False, False
+        snapshot = self._start
+        is_extra = False
+        is_last = False
         del self._start
         self._shared.held_out = self._load_held_out()
         while not (self._budget.tokens_per_s or self._waiting or self._finished_at):  # the budget needs the speed
@@ -272,7 +276,9 @@ class Validator:
 
     def _begin_record(self, snapshot: _ValidatedStates) -> None:
         """Find the result of the original model: in the record, at another peer, or by measuring it."""
-        evaluator, shared, record = self._evaluator, self._shared, read_validations(self._peer.entry.store)
+        evaluator = self._evaluator
+        shared = self._shared
+        record = read_validations(self._peer.entry.store)
         is_untrained = not any(state.tokens for state in snapshot.states)
         if record is not None and record.held_out.startswith(evaluator.held_out.digest) and not is_untrained:
             shared.first = record.first
@@ -346,7 +352,8 @@ class Validator:
         while True:
             self._wake.clear()
             self._check_open()
-            now, finished_at = time.monotonic(), self._finished_at
+            now = time.monotonic()
+            finished_at = self._finished_at
             if self._waiting and (finished_at is None or now < finished_at + BACKLOG_S):
                 return self._waiting.popleft() or self._snapshot(), False, False
             if finished_at is not None or now >= deadline:
@@ -367,7 +374,8 @@ class Validator:
     def _measure(
         self, snapshot: _ValidatedStates, into: Measurement, *, is_last: bool = False, with_answers: bool = True
     ) -> Validation | None:
-        first, began_s = self._shared.first, self._budget.spent_s
+        first = self._shared.first
+        began_s = self._budget.spent_s
         result = self._evaluator.validate(snapshot.states, into, first, with_answers=with_answers)
         if with_answers:
             self._last_s = self._budget.spent_s - began_s
@@ -390,14 +398,16 @@ class Validator:
         self, snapshot: _ValidatedStates, measured: Measurement, *, may_generate: bool
     ) -> list[dict[str, str]]:
         """The answers to the same few prompts each time."""
-        held_out, began_s = self._evaluator.held_out, self._budget.spent_s
+        held_out = self._evaluator.held_out
+        began_s = self._budget.spent_s
         shown = Subset([], (held_out.for_validation.answers or held_out.for_scorecard.answers)[:MAX_SAMPLES])
         if may_generate and measured.covered(shown) != shown:
             self._evaluator.measure(snapshot.states, measured, shown, self._budget.answers_s / 3)
             self._sampling_s += self._budget.spent_s - began_s
         samples = []
         for index in measured.covered(shown).answers:
-            example, answer = held_out.dataset.examples[index], measured.answers[index]
+            example = held_out.dataset.examples[index]
+            answer = measured.answers[index]
             prompt = example.text[-SHOWN_PROMPT_CHARS:] + ("\n" if "messages" in example.row else "")
             samples.append({"prompt": prompt, "text": answer.text[:SHOWN_ANSWER_CHARS]})
             if self._peer.reward is not None:

@@ -43,7 +43,8 @@ class TextWatch:
         """Record the state of the files, once the peer has opened its text. `is_complete`: the run is, so nothing will
         be trained."""
         self._due_at = time.monotonic() + RESCAN_S
-        now, before = self._scan(), noted_stamps(self._store)
+        now = self._scan()
+        before = noted_stamps(self._store)
         self._used = before if self._is_shared or is_complete else now
         if now is None:
             return
@@ -67,7 +68,8 @@ class TextWatch:
     def poll(self) -> None:
         """Warn if the files have changed, while the peer trains. Lists the files, so it should not run on an event
         loop."""
-        began, now = time.monotonic(), self._scan()
+        began = time.monotonic()
+        now = self._scan()
         self._due_at = time.monotonic() + max(RESCAN_S, (time.monotonic() - began) / RESCAN_TIME_SHARE)
         if now is not None and self._used is not None:
             self._warn(self._changes(self._used, now), is_complete=False)
@@ -113,7 +115,8 @@ class PassCounter:
     def __init__(self, text_tokens: int, bus: Bus) -> None:
         self._text_tokens = max(1, text_tokens)
         self._bus = bus
-        self._tokens, self._warn_at = 0, MANY_PASSES
+        self._tokens = 0
+        self._warn_at = MANY_PASSES
 
     def count(self, tokens: int) -> None:
         """Count a step on this peer's own text, and warn of too many passes over it."""
@@ -158,7 +161,8 @@ def added_stamps(store: RunStore) -> set[str]:
 def describe_changes(before: TextStamps, now: TextStamps) -> str:
     """Describe the changes, as in "added c.md; edited a.md, b.md"; empty if there are none."""
     edited = [name for name in now if before.get(name, now[name]) != now[name]]
-    added, removed = sorted(now.keys() - before.keys()), sorted(before.keys() - now.keys())
+    added = sorted(now.keys() - before.keys())
+    removed = sorted(before.keys() - now.keys())
     parts = []
     for kind, names in ("added", added), ("edited", edited), ("removed", removed):
         shown = ", ".join(printable(name, max_chars=60) for name in names[:MAX_CHANGED_SHOWN])

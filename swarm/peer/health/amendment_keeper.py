@@ -38,7 +38,8 @@ class AmendmentKeeper:
             if newest is not None and newest.changes != self._announced:
                 if (change := newest.changes.describe(self._announced)) != SAME_SCHEDULE or not newest.texts:
                     self._context.emit(Check("owner", f"changed the run: {change}", 0.0))
-                self._announced, self._load_at = newest.changes, -math.inf
+                self._announced = newest.changes
+                self._load_at = -math.inf
             if newest is not None and (stored is None or stored.changes.number < newest.changes.number):
                 await asyncio.to_thread(save_if_newer, self._store, newest)
             if newest is not None:
@@ -52,7 +53,8 @@ class AmendmentKeeper:
         """From this peer's checkpoints, if it has them. Raises StateError if one is damaged.
 
         They are needed again if this peer moves to a history that was not rolled back, as after a partition."""
-        run, known = self._context.run, self._context.amendments
+        run = self._context.run
+        known = self._context.amendments
         wanted = [state for state in self._view.states() if known.missing_digest(state)]
         if not wanted or (now := asyncio.get_running_loop().time()) < self._load_at:
             return

@@ -76,7 +76,8 @@ def prepare_guest(members: Membership, home_folder: Path, run_id: str | None, *,
         return
     with contextlib.suppress(SwarmError):
         home = Home.open(home_folder, exclusive=False)
-        run, keypair = saved_run(home, run_id), Keypair(home.key_bytes())
+        run = saved_run(home, run_id)
+        keypair = Keypair(home.key_bytes())
         if run.is_private:
             own = own_ticket(run, home, keypair.peer_id)
         else:

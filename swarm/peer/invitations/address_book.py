@@ -16,7 +16,8 @@ class AddressBook:
     """Addresses of all peers that this one has ever met: written while it runs, read when it resumes or is alone."""
 
     def __init__(self, home: Home, *, me: str) -> None:
-        self._home, self._me = home, me
+        self._home = home
+        self._me = me
         self._new: list[str] = []
         self._writing: asyncio.Task[None] | None = None
 
@@ -41,6 +42,7 @@ class AddressBook:
 
     async def _write(self) -> None:
         while self._new:
-            new, self._new = self._new, []
+            new = self._new
+            self._new = []
             with contextlib.suppress(HomeError):  # a full disk; a peer can do without the address book
                 await asyncio.to_thread(self._home.remember, new)

@@ -71,7 +71,8 @@ def describe_run(run: RunConfig, parameters: int) -> str:
 
 def invitation_maddrs(home: Home, invited: str = "") -> list[str]:
     """The peer's addresses with the relay that is chosen now, which the peer may not have noticed yet."""
-    maddrs, relay = [one for one in home.join_maddrs if not is_relayed(one)], chosen_relay(home.path, invited)
+    maddrs = [one for one in home.join_maddrs if not is_relayed(one)]
+    relay = chosen_relay(home.path, invited)
     return [*maddrs, through_relay(Keypair(home.key_bytes()).peer_id, relay)] if relay else maddrs
 
 

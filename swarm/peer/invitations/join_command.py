@@ -33,7 +33,9 @@ class JoinCommand:
 
     def announce(self) -> None:
         """Emit the command if it has changed."""
-        run, network, maddrs = self._entry.run, self._network, self._entry.connection.join_maddrs()
+        run = self._entry.run
+        network = self._network
+        maddrs = self._entry.connection.join_maddrs()
         keys = network.membership.keys
         join = join_command(maddrs, key=keys.printed)
         if set(join.split()) == self._told:

@@ -25,7 +25,8 @@ def keys_while_joining(config: PeerConfig, home: Home, expected: RunConfig | Non
     if expected is not None:
         keys = load_keys(home, expected, no_key=config.no_key)
     if key := key_in(config.initial_peers):
-        keys.known, keys.is_required = [key, *(other for other in keys.known if other != key)], True
+        keys.known = [key, *(other for other in keys.known if other != key)]
+        keys.is_required = True
     elif not is_chosen:  # the peers in the line may be in another run by now, and that one is joined
         keys.contributors |= set(map(peer_id_of, config.initial_peers))
     return keys

@@ -37,7 +37,8 @@ class NearbyPeers:
         self._task = asyncio.create_task(self._mdns.run_forever())
 
     def announce(self, run_id: str, port: int) -> None:
-        me, secret = self._network.peer_id, run_secret(run_id, self._network.membership.owner)
+        me = self._network.peer_id
+        secret = run_secret(run_id, self._network.membership.owner)
         self._mdns.sought[secret] = None
         self._mdns.announced = me, port, (peer_secret(me), secret)
 
@@ -52,9 +53,12 @@ class NearbyPeers:
         self._dialing[peer_id] = maddrs, asyncio.create_task(self._dial(peer_id, maddrs))
 
     async def _dial(self, peer_id: str, maddrs: list[str]) -> None:
-        network, endpoint, loop = self._network, self._network.endpoint, asyncio.get_running_loop()
+        network = self._network
+        endpoint = self._network.endpoint
+        loop = asyncio.get_running_loop()
         await asyncio.sleep(YIELD_S if network.peer_id > peer_id else 0.0)
-        until, may_disconnect = loop.time() + DIAL_FOR_S, True
+        until = loop.time() + DIAL_FOR_S
+        may_disconnect = True
         while loop.time() < until:
             link = endpoint.direct_link(peer_id)
             if network.has_directory:

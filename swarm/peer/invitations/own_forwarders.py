@@ -39,9 +39,11 @@ class OwnForwarders:
     def update(self, reach: str) -> None:
         """Keep the forwarders that are still linked, and replace the others. Each peer ranks the candidates in its own
         random order, which spreads the load."""
-        network, me = self._network, self._network.peer_id
+        network = self._network
+        me = self._network.peer_id
         self.has_rendezvous = bool(network.rendezvous.linked())
-        alive, candidates = network.directory.alive(), {}
+        alive = network.directory.alive()
+        candidates = {}
         for peer_id in network.endpoint.linked_forwarders() if reach in (PUNCHED, OUTBOUND) else []:
             if peer_id in alive and alive[peer_id].reach in (PUBLIC, ""):
                 maddrs = [through(one, me) for one in ranked(alive[peer_id].maddrs) if not is_forwarded(one)]

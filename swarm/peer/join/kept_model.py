@@ -75,7 +75,8 @@ def keep_owner_templates(run: RunConfig, store: RunStore, source: str | None, ow
         return
     use_owner_templates(run, store)
     file = owner_templates_file(run, store)
-    signed, found = owner_templates(run), without_default(further_templates(str(folder)))
+    signed = owner_templates(run)
+    found = without_default(further_templates(str(folder)))
     if signed is None or (signed != found and folder != file.parent):  # the run's own copy has no further templates
         write_tokenizer(file.parent, {file.name: sign_templates(run, found, owner)})
 
@@ -103,7 +104,8 @@ def write_tokenizer(folder: Path, files: Mapping[str, bytes]) -> None:
 def link_base(run: RunConfig, index: int, folder: Path, home: Path) -> bool:
     """Link a fragment of the base into the objects in `folder` if another run or the cache has it. Returns
     whether it is there now."""
-    target, digest = base_file(folder, run, index), run.base_digests[index]
+    target = base_file(folder, run, index)
+    digest = run.base_digests[index]
     if target.is_file():
         return True
     copies = [

@@ -153,7 +153,8 @@ class ModelReceiver:
 
     async def fetch(self, fragments: Iterable[int]) -> None:
         """Get the tokenizer, the extras, and the base of these fragments. Raises HomeError on a full disk."""
-        run, folder = self._run, self._store.objects
+        run = self._run
+        folder = self._store.objects
         try:
             objects = await asyncio.to_thread(open_objects, self._store)
             if run.shares_tokenizer and not await asyncio.to_thread(tokenizer_folder, run, str(folder)):
@@ -175,7 +176,8 @@ class ModelReceiver:
     async def fetch_templates(self, base: str | None) -> None:
         """Get the owner's further chat templates, if a stored run needs them. `base`: where this machine has the run's
         model."""
-        run, file = self._run, owner_templates_file(self._run, self._store)
+        run = self._run
+        file = owner_templates_file(self._run, self._store)
         if self._has_asked_for_templates or not run.shares_tokenizer or owner_templates(run) is not None:
             return
         self._has_asked_for_templates = True
@@ -201,7 +203,8 @@ class ModelReceiver:
 
     def _wanted(self, fragments: Iterable[int]) -> dict[Incoming, int | None]:
         """Each file with its fragment, which is None for the extras."""
-        run, folder = self._run, self._store.objects
+        run = self._run
+        folder = self._store.objects
         wanted: dict[Incoming, int | None] = {}
         if run.extras_digest:
             path = inputs.extras_file(folder, run)
@@ -209,13 +212,15 @@ class ModelReceiver:
         for index in fragments:
             if self._home is not None:
                 link_base(run, index, folder, self._home)
-            size, path = len(base_blob(run, self._layouts[index], lambda *_: b"")), inputs.base_file(folder, run, index)
+            size = len(base_blob(run, self._layouts[index], lambda *_: b""))
+            path = inputs.base_file(folder, run, index)
             wanted[Incoming(inputs.base_name(index), run.base_digests[index], size, path, has_base_digest)] = index
         return wanted
 
     def _senders(self, fragment: int) -> list[str]:
         """Peers that say that they have the fragment come first. Of the others, the owner most likely has it."""
-        alive, owner = self._network.directory.alive(), self._run.access and self._run.access.owner
+        alive = self._network.directory.alive()
+        owner = self._run.access and self._run.access.owner
         peers = [one for one, status in alive.items() if status.role == "trainer" and one not in self._liars]
         random.shuffle(peers)
         return sorted(peers, key=lambda one: 0 if alive[one].has_base(fragment) else 1 + (one != owner))

@@ -97,7 +97,8 @@ def restore_state(
 ) -> RestoredState:
     """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
     can give it. `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
-    run, num_buffers = context.run, outer_step.num_buffers(context.run)
+    run = context.run
+    num_buffers = outer_step.num_buffers(context.run)
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     checkpoint_bytes = sum(state.num_bytes for state in held.states.values())

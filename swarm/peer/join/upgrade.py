@@ -46,7 +46,8 @@ def is_confirmed(stored: RunConfig, file: Path) -> bool:
     """Whether `file` has started the run `stored`, whose folder records no inputs, and which has the file's settings.
     This checks the values that a start fills in, as far as they can be computed again. Raises SwarmError."""
     written = load_run(file)
-    named, pinned = written.model.revision, stored.model.revision
+    named = written.model.revision
+    pinned = stored.model.revision
     if pinned and named not in (None, "main", pinned) and with_model_commits(written).model.revision != pinned:
         return False
     settings = stored.fragments, replace(stored.train, default_rate=written.train.default_rate), stored.averaging
@@ -94,7 +95,8 @@ def _was_cut_wrongly(run: RunConfig) -> bool:
 def _set_aside(run: RunConfig, store: RunStore) -> Iterator[str]:
     """Results on other rows replace the curve and the best checkpoint, and stored rounds replay only under the rules
     that made them. Hard links take no space until then."""
-    kept, rounds = store.before_upgrade, _rounds_since_checkpoint(run, store)
+    kept = store.before_upgrade
+    rounds = _rounds_since_checkpoint(run, store)
     folders = [store.best, store.catch_up] if rounds else [store.best]
     try:
         remove_folder(kept)  # left by a peer that was killed

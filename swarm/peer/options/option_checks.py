@@ -37,12 +37,14 @@ class _Requirement(NamedTuple):
 def _check_start_or_join(config: PeerConfig, need: _Requirement) -> None:
     for key in ("initial_peers", "run_id"):
         together = f"cannot be used together with {need.named('new_swarm')}"
-        why, do = "one starts a run, the other joins one that exists", "leave out one of the two"
+        why = "one starts a run, the other joins one that exists"
+        do = "leave out one of the two"
         need(not (config.new_swarm and getattr(config, key)), key, together, why=why, do=do)
     why = "the peer that starts a run needs no invitation"
     need(config.ticket is None or not config.new_swarm, "ticket", "is not for --new-swarm", why=why, do="leave it out")
     for key in ("run", "model"):
-        why, do = "a peer that joins or resumes gets the run from its swarm", f"add --new-swarm, or leave out --{key}"
+        why = "a peer that joins or resumes gets the run from its swarm"
+        do = f"add --new-swarm, or leave out --{key}"
         need(config.new_swarm or getattr(config, key) is None, key, "is only for --new-swarm", why=why, do=do)
     need(
         config.run is None or config.model is None,
@@ -127,7 +129,8 @@ def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
 
 def _check_values(config: PeerConfig, need: _Requirement) -> None:
     for key, option in OPTIONS.items():
-        given, kind = getattr(config, key), option.value
+        given = getattr(config, key)
+        kind = option.value
         if given is None:
             continue
         for value in given if isinstance(given, list) else [given]:

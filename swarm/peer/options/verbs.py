@@ -32,7 +32,9 @@ def split_operands(
     """Separate the operands from the options and their values. Prints the help and exits if that is asked for.
 
     While fewer than the `expected` operands are found, a list ends at the first word that cannot be in it."""
-    operands, options, values_left = list[str](), list[str](), 0
+    operands = list[str]()
+    options = list[str]()
+    values_left = 0
     action = None
     for word in map(dashed, plain_arguments(arguments)):
         if word in ("-h", "--help"):

@@ -203,13 +203,16 @@ class DataParallelTraffic:
     `num_values`: trained parameters; `tokens_per_step`: of one peer's inner step."""
 
     def __init__(self, num_values: int, tokens_per_step: int) -> None:
-        self._step_bytes, self._tokens_per_step = 2 * GRADIENT_VALUE_BYTES * num_values, tokens_per_step
-        self._tokens, self._bytes = 0, 0.0
+        self._step_bytes = 2 * GRADIENT_VALUE_BYTES * num_values
+        self._tokens_per_step = tokens_per_step
+        self._tokens = 0
+        self._bytes = 0.0
 
     def bytes_by(self, tokens: int, peers: int) -> int:
         """The bytes that data parallelism would have sent so far. `tokens`: trained by this peer so far; `peers`: how
         many there are now."""
-        steps, self._tokens = (tokens - self._tokens) / self._tokens_per_step, tokens
+        steps = (tokens - self._tokens) / self._tokens_per_step
+        self._tokens = tokens
         self._bytes += steps * self._step_bytes * (peers - 1) / peers
         return round(self._bytes)
 
@@ -368,7 +371,8 @@ def opening_activity(statuses: Collection[Status]) -> Activity | None:
 
 def outdated_model_warning(averager: Averager) -> Warning | None:
     """The warning for a peer that leaves without having followed the newest rounds."""
-    own, swarm = min((state.tokens for state in averager.states()), default=0), averager.standby.tokens
+    own = min((state.tokens for state in averager.states()), default=0)
+    swarm = averager.standby.tokens
     if own >= swarm or (averager.standby.duty == "surplus" and averager.is_complete()):  # it fetches the result
         return None
     return Warning(

@@ -37,12 +37,14 @@ from swarm.train.step.training_step import TrainingStep
 
 def compute_for_answers(plan: HoldingPlan, tensors: HeldTensors, device: torch.device) -> StageCompute:
     """What a trainer would compute with, for a peer that has loaded its part after the end of the run."""
-    run, mode = plan.planner.run, plan.planner.memory_mode
+    run = plan.planner.run
+    mode = plan.planner.memory_mode
     fragments = [one for one in fragments_of(run, build_skeleton(run)) if tensors(one.index)]
     stage = join_fragments(run, [FragmentTensors(one, dict(tensors(one.index))) for one in fragments])
     mode.prepare_blocks(stage.model, device)
     step = TrainingStep(stage, fragments, run, **mode.step_options(device))
-    compute, precision = stage_compute(step), plan.precision or PrecisionCheck(run, mode, device)
+    compute = stage_compute(step)
+    precision = plan.precision or PrecisionCheck(run, mode, device)
     precision.control(step.compute, compute.graphs)
     compute.pass_check = precision
     return compute
@@ -64,7 +66,8 @@ class Answerer:
     @property
     def span(self) -> list[int] | None:
         """The fragments [first, end) with which it answers now."""
-        first, end = self._handler.first, self._handler.end
+        first = self._handler.first
+        end = self._handler.end
         return [first, end] if first < end else None
 
     def load(self, states: Sequence[GlobalState]) -> None:
@@ -85,7 +88,8 @@ class Answerer:
             self._work.run_next(wait_s=left_s)
 
     async def _start(self, run: RunConfig, network: Network) -> MicrobatchHandler:
-        config, (bits, back_bits) = self._compute.stage.model.config.get_text_config(), run.wire_bits
+        config = self._compute.stage.model.config.get_text_config()
+        bits, back_bits = run.wire_bits
         handler = MicrobatchHandler(
             network.peer_id,
             transport.LinkTransport(network.endpoint),

@@ -245,7 +245,8 @@ class _Delivery:
         return not refusal and await asyncio.to_thread(wants_model, self._store, self._run, offer.progress.rank)
 
     async def _receive(self, offer: _DeliveryOffer, bundle: Files) -> str:
-        run, store = self._run, self._store
+        run = self._run
+        store = self._store
         self.sizes = offer.sizes
         adopted = await pull_bundle(store, run, bundle, self, with_scores=not has_private_scores(run, store))
         store.offer.delete()
@@ -257,7 +258,8 @@ async def collect_earlier_runs(
     network: Network, home: Home, current: RunConfig, emit: Callable[[Event], None], banned: Callable[[], list[str]]
 ) -> None:
     """Ask each peer of the `current` run for this owner's other runs, until cancelled. `banned()`: ids not to ask."""
-    stored, ask_at = await asyncio.to_thread(saved_runs, home.path), dict[str, float]()
+    stored = await asyncio.to_thread(saved_runs, home.path)
+    ask_at = dict[str, float]()
     earlier = [run for run in stored if run.run_id != current.run_id and _is_private_run_of(network.peer_id, run)]
     while earlier:
         for member, status in network.directory.alive().items():

@@ -52,7 +52,8 @@ class ResultExchange:
         await asyncio.gather(*map(self._exchange, self.partners()))
 
     async def _exchange(self, peer_id: str) -> None:
-        directory, own = self._network.directory, self.own
+        directory = self._network.directory
+        own = self.own
         await directory.exchange_status(peer_id)
         if self.told.get(peer_id) is own and peer_id in self.offers:
             return

@@ -53,7 +53,9 @@ class ResultServer(RunView):
         for state in final.states:
             histories[state.fragment].remember(final.commits.get(state.fragment, ()), state.version, state.digest)
             histories[state.fragment].saw(state.version, state.digest)
-        self._final, self._best, self._histories = final.states, best, histories
+        self._final = final.states
+        self._best = best
+        self._histories = histories
         self.duty = "training"  # a surplus peer has got the model
 
     def has(self, fragment: int) -> bool:

@@ -81,7 +81,8 @@ class StoredWeights:
     def store(self, result: RunResult, fragments: Sequence[int], download: Download, *, is_new: bool) -> None:
         """Adopt a result together with these fragments of its weights. Unless it `is_new`, nothing is written if they
         are there. Raises HomeError and StateError; what has arrived is kept for the next call."""
-        store, run = self._store, self._run
+        store = self._store
+        run = self._run
         best = result.best if len(fragments) == run.fragments else []
         bundle = self._scores(result)
         entries: set[ReferenceEntry] = set()

@@ -38,7 +38,8 @@ def gpu_devices() -> list[str]:
     """The names of the visible NVIDIA GPUs. Raises ConfigError if there is none."""
     instead = "start one peer for each GPU, with --device cuda:N and its own --home"
     refuse_on_windows("--device all", why="it passes signals on to its peers", instead=instead)
-    count, visible = len(query_gpus("index")), _visible_gpus()
+    count = len(query_gpus("index"))
+    visible = _visible_gpus()
     if visible is not None:
         count = min(count, len(visible))
     if not count:
@@ -57,7 +58,8 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
     )
     homes = [Path(config.home) / f"gpu-{number}" for number in range(1, len(devices))]
     environ = os.environ | own_peers_environment([Path(config.home), *homes])
-    first, others = _start(config, environ, sys.stdout), list[subprocess.Popen[bytes]]()
+    first = _start(config, environ, sys.stdout)
+    others = list[subprocess.Popen[bytes]]()
     is_stopping = False
 
     def stop_all(number: int, frame: FrameType | None = None) -> None:
@@ -144,7 +146,8 @@ def _start(config: PeerConfig, environ: dict[str, str], output: Any) -> subproce
     """Start a peer in a session of its own, so that Ctrl+C reaches it only once, through this process."""
     environ = environ | {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}  # as nvidia-smi counts them
     if config.device.startswith("cuda:"):  # a peer that sees only its own GPU takes no memory on the others
-        index, visible = int(config.device.partition(":")[2]), _visible_gpus()
+        index = int(config.device.partition(":")[2])
+        visible = _visible_gpus()
         environ["CUDA_VISIBLE_DEVICES"] = str(index) if visible is None else visible[index]
         config = dataclasses.replace(config, device="cuda")
     return subprocess.Popen(

@@ -90,6 +90,7 @@ class Stop:
                     self.child.kill()
                 os._exit(130)  # the watchdog ends p2pd and removes its sockets
             return
-        self.asked, self._asked_at = True, now
+        self.asked = True
+        self._asked_at = now
         if self._at_once:
             raise Interrupted

@@ -76,7 +76,8 @@ def service_of(home: Path, platform: str) -> Service:
     """The service of this home folder."""
     name = "swarm" if home == Path.home() / ".swarm" else f"swarm-{hashlib.sha256(bytes(home)).hexdigest()[:8]}"
     if platform == "darwin":
-        file, domain = Path.home() / "Library/LaunchAgents" / f"{name}.plist", f"gui/{os.getuid()}"
+        file = Path.home() / "Library/LaunchAgents" / f"{name}.plist"
+        domain = f"gui/{os.getuid()}"
         return Service(
             file,
             lambda process, folder: _launch_agent(name, process, folder),
