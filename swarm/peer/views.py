@@ -31,7 +31,7 @@ from swarm.ui.trackers import TrackerView, open_tracker
 lazy from swarm.peer.model_participant import Participant
 lazy from swarm.peer.participant import BaseParticipant
 lazy from swarm.peer.reports.provenance_exchange import share_provenance
-lazy from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
+lazy from swarm.ui.run_overview import OverviewServer
 
 TRACKER_CLOSE_S = 60.0
 """A tracker gets this long to upload its last metrics."""
@@ -170,11 +170,6 @@ class PeerViews(PeerCallback):
     def _serve_descriptions(self, participant: Participant) -> None:
         """Store and serve what monitors and model cards need, and training does not."""
         store = participant.entry.store
-
-        def overview() -> RunOverview:
-            status = self.dashboard.document()
-            return overview_of(status, store, tokens=participant.swarm_tokens(), is_complete=participant.is_complete())
-
         if participant.has_model or self._config.new_swarm:
             store_parameters(participant.run, store)
         averager = participant.averager
@@ -182,7 +177,7 @@ class PeerViews(PeerCallback):
         if averager is not None and len(averager.held()) == participant.run.fragments:
             with contextlib.suppress(SwarmError):  # Invitations then state an upper bound.
                 store.round_bytes.write(str(averager.round_bytes()))
-        self._overview = OverviewServer(participant.network, overview)
+        self._overview = OverviewServer(participant.network, self.dashboard, participant, store)
         share_provenance(participant.run, participant.network, store)
 
     def _report_to(self, name: str, participant: Participant) -> None:

@@ -81,6 +81,7 @@ class WatchedPeer(Protocol):
     @property
     def run(self) -> RunConfig: ...
     def contributors(self) -> tuple[Credit, Mapping[str, str]]: ...
+    def swarm_tokens(self) -> int: ...
     def is_complete(self) -> bool: ...
 
 
@@ -89,9 +90,8 @@ class Dashboard:
 
     It describes one run. What the events and the watched peer have not told yet comes from that run's folder."""
 
-    def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
-        self._began = clock()
+    def __init__(self) -> None:
+        self._began = time.monotonic()
         self._lock = threading.Lock()
         self._status = UiState()
         self._curve = Curve()
@@ -109,7 +109,7 @@ class Dashboard:
         with self._lock:
             self._status = apply_event(self._status, event, time.time())
             if isinstance(event, Progress):
-                self._curve.add(round(self._clock() - self._began, 1), event.loss)
+                self._curve.add(round(time.monotonic() - self._began, 1), event.loss)
                 if event.swarm_tokens >= self._recalled.unsaved_until:
                     self._status = apply_event(self._status, Warning("", _UNSAVED_TOPIC, is_over=True))
 

@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -28,6 +28,7 @@ from swarm.peer.reports.stage_map import Blocks
 from swarm.store.models import stored_progress
 from swarm.ui.recalled_run import MAX_ROWS, LastView
 from swarm.ui.stored_run import stored_status
+lazy from swarm.ui.dashboard import Dashboard, WatchedPeer
 
 MAX_OVERVIEW_BYTES = 64 * 1024
 MAX_ASKED = 3
@@ -76,8 +77,10 @@ def overview_of(status: Mapping[str, Any], store: RunStore, *, tokens: int, is_c
 class OverviewServer:
     """Answers monitors from its creation on."""
 
-    def __init__(self, network: Network, current: Callable[[], RunOverview]) -> None:
-        self._current = current
+    def __init__(self, network: Network, dashboard: Dashboard, peer: WatchedPeer, store: RunStore) -> None:
+        self._dashboard = dashboard
+        self._peer = peer
+        self._store = store
         self._asked_at = -math.inf
         network.endpoint.register_handler("overview", self._answer, rate=CallRate(1.0, burst=4))
 
@@ -85,6 +88,10 @@ class OverviewServer:
         """Give the monitors that follow this peer the time to fetch the result."""
         if time.monotonic() - self._asked_at < 2 * LINGER_S:
             time.sleep(LINGER_S)
+
+    def _current(self) -> RunOverview:
+        status = self._dashboard.document()
+        return overview_of(status, self._store, tokens=self._peer.swarm_tokens(), is_complete=self._peer.is_complete())
 
     async def _answer(self, *_: object) -> tuple[dict[str, Any], bytes]:
         self._asked_at = time.monotonic()

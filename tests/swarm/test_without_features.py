@@ -29,7 +29,7 @@ open(os.path.join({folder!r}, f"used-by-{{os.getpid()}}"), "w").close()
 
 IMPORT_ALL = """
 import importlib, os, pathlib, sys
-import hivemind, torch, transformers.modeling_utils  # Each fork then loads only swarm.
+import torch, transformers.modeling_utils  # Each fork then loads only swarm.
 
 parts, *folders = sys.argv[1:]
 for folder in folders:

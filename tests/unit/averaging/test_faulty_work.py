@@ -99,6 +99,7 @@ def test_the_device_is_timed_once_seats_go_by_speed(tmp_path):
         run=SimpleNamespace(fragments=2),
         rosters={0: None},
         flops=0.0,
+        record_flops=lambda flops: setattr(context, "flops", flops),
         work_report=SimpleNamespace(is_flagged=False),
         schedule_at_boundary=lambda function: function(),
     )
