@@ -47,7 +47,7 @@ from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0
-"""interval between two updates of the swarm's token count."""
+"""The interval between two updates of the swarm's token count."""
 
 
 class Averager(RunView):

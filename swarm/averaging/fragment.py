@@ -37,7 +37,7 @@ class Lifecycle(enum.Enum):
     READY = "ready"
     """It is trained, served and averaged."""
     LEAVING = "leaving"
-    """as READY, but the peer is about to remove it, so its drift goes into a round soon."""
+    """This is like READY, but the peer is about to remove it, so its drift goes into a round soon."""
     GONE = "gone"
     """This peer has removed it, or could not download it."""
 

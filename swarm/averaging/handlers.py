@@ -29,7 +29,7 @@ from swarm.network.wire.records import Contact
 from swarm.store.server import STATE, ObjectSource, Server
 
 CATCH_UP_S = 5.0
-"""time for an invited peer to catch up before the round proceeds without it."""
+"""The time for an invited peer to catch up before the round proceeds without it."""
 COMING_S = MIN_REPLY_S / 2
 """A peer that needs longer to answer a proposal, because of long microbatches or a catch-up, sends `coming` first."""
 

@@ -22,7 +22,7 @@ class TextChanges(NamedTuple):
 
     uploads: dict[str, Blob]
     outdated: set[str]
-    """originals that the box must not keep"""
+    """The originals that the box must not keep"""
     has_all: bool
     """Whether this peer has every chunk of the box, and so has found all those"""
 

@@ -17,7 +17,7 @@ from swarm.shared_data.deleted_rows import DeletedRows
 def remove_hidden_text(
     run_store: RunStore, store: ChunkStore, files: DeletedRows, cleaner: ChunkCleaner, warn: Callable[[str], None]
 ) -> None:
-    """Raises HomeError, DiskFull and ConfigError."""
+    """Take what the files hide out of the shared text. Raises HomeError, DiskFull and ConfigError."""
     if not (cleaner.may_have_hidden_text and cleaner.is_owner) or run_store.text_cleaned.exists():
         return
     if (shards := files.stored_shards()) is None:

@@ -45,7 +45,7 @@ from swarm.network.wire.background_tasks import shield
 CLAIM_LIMIT = 16
 """One contribution may claim at most this many times the run's tokens per round."""
 FEWEST_ADAPTIVE_ROUNDS = 8
-"""in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer."""
+"""In an adaptive run, a commit may claim this part of the whole run, since a slow connection makes rounds longer."""
 SLOW_VALUES_PER_S = 2e6
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class CommitApplier:
         self._damage.record(ledger.state)
         self.attendance = Attendance()
         self.roster_before: Roster | None = None
-        """under which the commit was made that was applied last."""
+        """The roster under which the last applied commit was made."""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
         self.known = KnownPeers(context, ledger, history, self.voters)
@@ -100,12 +100,12 @@ class CommitApplier:
         self.context = context
         self._on_applied = on_applied
         self.last_apply_s = 0.0
-        """From the arrival of the newest commit until it was applied."""
+        """The time from the arrival of the newest commit until it was applied."""
         self._worse = ""
-        """hash of a commit that has as many tokens as the newest one and leads to a higher digest: it is not tried
+        """The hash of a commit that has as many tokens as the newest one and leads to a higher digest. It is not tried
         again."""
         self._refused: tuple[str, float] = "", 0.0
-        """hash of a commit whose results no peer had, and when that was."""
+        """The hash of a commit whose results no peer had, and when that was."""
         self._amended = NO_CHANGES, context.run
         self._own_share = OwnShare(context.run, fragment=fragment, bus=context.bus)
         self._model_rank = model_rank

@@ -46,7 +46,7 @@ from swarm.network.wire.background_tasks import shield
 from swarm.network.wire.records import Status
 
 PUSH_RETRY_S = 0.5
-"""delay before a contribution is sent again after its link closed."""
+"""The delay before a contribution is sent again after its link closed."""
 OVER = "that proposal is over"
 KEPT_OVER = 16
 MAX_ID = 64
@@ -71,7 +71,7 @@ class Member:
         self.inbox = ResultInbox(applier, self.timing)
         self.reducer = PartReducer(context, applier, self.inbox)
         self._joined: dict[str, tuple[int, asyncio.Task[dict[str, Any]]]] = {}
-        """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)."""
+        """For each proposal of the next version that this peer has joined, that version and the peer's answer."""
         self._was_broken = False
         """Whether the last contribution was not finite."""
         self._patience = OpenerPatience()

@@ -45,15 +45,15 @@ class Opener:
         self._me = context.keypair.peer_id
         self._layout: FragmentLayout = applier.layout
         self.at_other_version: list[str] = []
-        """invited peers that are at another version: this peer follows them before it opens again."""
+        """The invited peers that are at another version. This peer follows them before it opens again."""
         self.missing: set[str] = set()
         """The members that failed in this peer's newest proposal, until the next commit."""
         self._at_least = 0
         self._crowded = False
         self._known_slow: set[str] = set()
-        """members that were slow at a proposal since this peer's last commit, so that each can abort only one."""
+        """The members that were slow at a proposal since this peer's last commit, so that each can abort only one."""
         self._announced = ""
-        """id of the newest proposal whose commit this peer has sent out."""
+        """The id of the newest proposal whose commit this peer has sent out."""
         self.deadlines = member.timing.deadlines
         self.invitations = Invitations(context, applier, member)
         self.result_collector = ResultCollector(context, member.reducer, member.inbox, is_large=applier.is_large)

@@ -69,9 +69,9 @@ class _Gathered:
 
     proposal: RoundProposal
     received: dict[int, dict[int, SignedContribution]] = field(default_factory=dict)
-    """part -> member -> what it has sent."""
+    """What each member has sent, by part and member."""
     results: dict[tuple[int, ContributorTokens], _Reduced] = field(default_factory=dict)
-    """by the part and its contributors."""
+    """The results, by the part and its contributors."""
     sending: list[asyncio.Task[None]] = field(default_factory=list)
     checking: asyncio.Lock = field(default_factory=asyncio.Lock)
     reducing: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -89,7 +89,7 @@ class PartReducer:
         self._gathered: dict[str, _Gathered] = {}
         self._changed = asyncio.Condition()
         self._feedback: dict[tuple[int, int], Feedback] = {}
-        """by the first and the end block of a part."""
+        """The feedback, by the first and the end block of a part."""
         self.archive = WorkArchive(context)
         self.trust = Trust(context.run, fragment=applier.fragment, bus=context.bus, names=context.names)
 

@@ -13,9 +13,9 @@ from swarm.errors import BadMessage, NetworkError
 from swarm.network.wire import records
 
 REDUCTIONS = 3
-"""times that the reducers are asked for a result without the members that are missing."""
+"""The number of times that the reducers are asked for a result without the members that are missing."""
 REDUCER_CHECK_S = 0.25
-"""interval between liveness checks of the reducers while waiting for results."""
+"""The interval between liveness checks of the reducers while waiting for results."""
 
 log = logging.getLogger(__name__)
 

@@ -31,7 +31,7 @@ from swarm.network.wire.records import DORMANT_DUTIES, Duty, Status
 
 STANDBY_LOOK_S = 1.0
 LINKING_S = 30.0
-"""time to link to a committee. Before it is over, a member that is not linked may well be alive."""
+"""The time to link to a committee. Before it is over, a member that is not linked may well be alive."""
 HAND_IN_ROUNDS = 4
 """A peer without a seat follows this many rounds to hand in its drift. What is left then waits for its next seat."""
 
@@ -61,9 +61,9 @@ class Standby:
         self.duty: Duty = "training"
         self.surplus = SurplusWatch(context)
         self.notices: list[int] = []
-        """as in `Status`."""
+        """The notices that this peer's status reports."""
         self.tokens = 0
-        """of the swarm, as far as others tell a peer that does not train; otherwise 0."""
+        """The swarm's tokens, as far as others tell a peer that does not train. Otherwise it is 0."""
         self._looked_at = -math.inf
         self._linking_since = math.inf
         self._limits_links = False

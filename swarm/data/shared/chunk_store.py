@@ -36,9 +36,9 @@ class ChunkStore:
         self.folder, self.manifest = folder, manifest
         self.additions, self.additions_digest = TextAdditions(), ""
         self.chunks: dict[str, TextChunk] = {}
-        """by digest: those of the manifest, and then the added ones"""
+        """The chunks by digest: those of the manifest, and then the added ones"""
         self._sizes: dict[str, int] = {}
-        """digest -> bytes on the disk, the most recently used last"""
+        """The bytes on the disk of each digest, the most recently used last"""
         self._wanted: dict[str, Sequence[TextChunk]] = {}
         self._changed = threading.Condition()
         self._use(self.additions, "")

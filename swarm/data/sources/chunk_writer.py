@@ -45,14 +45,14 @@ from swarm.host.files import read_at
 from swarm.units import format_bytes, printable
 
 TEXT_CHUNK_BYTES = 2**19
-"""less than a second's work for a tokenizer, and about two seconds on a line of 1 Mbit/s"""
+"""This is less than a second's work for a tokenizer, and about two seconds on a line of 1 Mbit/s"""
 LONG_RUN_CHUNK_FACTOR = 8
 """A peer shuffles one chunk at a time. At the learning rate of a long run, a hundred documents are too few for that:
 the model drifts towards their topics"""
 HELD_OUT_BYTES = 2**20
 """Cap on a source's held-out text. A larger part is sampled, and its rest is neither shared nor trained on"""
 PIECE_CHARS = 2**16
-"""longer documents are cut, so that they are spread over the chunks"""
+"""Longer documents are cut, so that they are spread over the chunks"""
 TASK_BUNDLE = 64
 """Number of consecutive samples that stay in one chunk with `fill_rows`, since a row is filled from a single chunk"""
 

@@ -308,9 +308,9 @@ class Shard(NamedTuple):
     sample: Callable[[Sequence[float], int], tuple[list[Sample], float]] | None = None
     """`file.sample` without the bad rows."""
     read_unfiltered: ReadAll = lambda note: ()
-    """Also yields the errors of bad rows, and counts nothing."""
+    """Reads all samples. It also yields the errors of bad rows, and counts nothing."""
     locate: Locate | None = None
-    """Only for a local file."""
+    """Only a local file has this function."""
 
     def findings(self) -> list[str]:
         """What the reader detects at the start of the file."""

@@ -37,7 +37,7 @@ class HiddenText:
         self._remarks: list[str] = []
         self._passages: set[str] = set()
         self._rows: dict[str, Sample] = {}
-        """what is shown of the rows that have a hidden column"""
+        """What is shown of the rows that have a hidden column"""
         for shard in shards:
             if shard.locate is not None and _may_hide(shard):
                 self._add_file(*shard.locate())
@@ -45,7 +45,7 @@ class HiddenText:
         self._backwards = sorted(passage[::-1] for passage in self._passages)
         self._long = "\n".join(passage for passage in self._passages if len(passage) > LONG_SENTENCE_CHARS)
         self._shown_parts: set[str] = set()
-        """passages that are shown, although a hidden one begins or ends with them"""
+        """The passages that are shown, although a hidden one begins or ends with them"""
         if self._passages:
             self._spare_shown(shards)
 

@@ -33,7 +33,7 @@ from swarm.errors import ConfigError, NetworkError, StateError
 
 TEXTS_AT_ONCE, CHARS_AT_ONCE = 1_000, 2**21
 PART_CHARS = 2**19
-"""longer texts are tokenized in parts, since tokenizers need some 100 bytes a character"""
+"""Longer texts are tokenized in parts, since tokenizers need some 100 bytes a character"""
 PREFIX_CHARS = 2**24
 """A text with fewer tokens is tokenized before training starts, and is kept in memory"""
 REST_PATIENCE_S = 3.0

@@ -15,7 +15,7 @@ from swarm.data.sources.file_sections import Shard
 from swarm.data.stream.sample_reader import ReadSettings, SampleFile, ShuffledReader, TextCopy
 
 COMPARED_SAMPLES = 256
-"""Of a cache file, so many samples give its fingerprint and its approximate size"""
+"""This many samples of a cache file give its fingerprint and its approximate size"""
 BYTES_AHEAD = 2**23
 """A fast GPU trains on this much text while the files of the next bundle are opened on the hub"""
 LARGEST_SHARE_AHEAD = 1 / 64
@@ -28,7 +28,7 @@ TrainedPieces = Callable[[Iterable[Sample]], list[Sample]]
 
 class SampleBlocks(Protocol):
     num_blocks: int
-    """In each pass"""
+    """The number of blocks in each pass"""
     content: object
     """Tells this text from others, whatever its files are called"""
     blocks_ahead: int

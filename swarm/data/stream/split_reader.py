@@ -30,7 +30,7 @@ from swarm.host.hardware.malloc import trim_heaps
 
 CACHED_CHUNKS = 3
 CHUNK_SLOTS = 2**22
-"""more than a chunk has rows"""
+"""This is more than a chunk has rows"""
 CHUNKS_AHEAD = 3
 """Number of chunks that are requested before they are needed"""
 CLOSE_CHECK_S = 0.25
@@ -165,11 +165,11 @@ class SplitReader:
         self.split = PassSplit(reader, pass_slots=self._pass_slots, read=read)
         self._block = -1
         self._rows: _Rows = []
-        """the chunk that is being read, counted through all passes, and its rows"""
+        """The chunk that is being read, counted through all passes, and its rows"""
         self._position = 0, 0, 1
         """(that chunk's first slot, its next row, number of its rows)"""
         self._awaited: TextChunk | None = None
-        """a chunk with unread rows of an earlier pass, which this peer turns to as soon as it arrives"""
+        """A chunk with unread rows of an earlier pass, which this peer turns to as soon as it arrives"""
 
     def next_row(self) -> PackedRow:
         """Draw the next row. Waits if no chunk is here. Raises TextClosed, and ConfigError if the text gives no

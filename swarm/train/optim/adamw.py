@@ -18,12 +18,12 @@ from swarm.model.compute import split_bf16
 from swarm.train.optim.moments import Moments, moments_of
 
 RAMP_STEPS = TrainConfig.ramp_steps
-"""warmup steps of a new optimizer, whose first updates would be too large without second moments"""
+"""The warmup steps of a new optimizer, whose first updates would be too large without second moments"""
 EPS = 1e-8
 
 
 def adamw(parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> torch.optim.AdamW:
-    """torch's AdamW with the run's settings. Weight decay applies to matrices, not to vectors."""
+    """Create torch's AdamW with the run's settings. Weight decay applies to matrices, not to vectors."""
     groups = [
         {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": train.weight_decay},
         {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},

@@ -84,7 +84,7 @@ class FragmentOptimizer:
             self._groups.append(_ParameterGroup(vectors, elementwise_of(vectors), train.vector_rate))
         self._scale = 1.0
         self._embedding_norms: dict[int, float] = {}
-        """of their clipped gradients, by index of the parameter"""
+        """The norms of the embeddings' clipped gradients, by index of the parameter"""
         self.steps = 0
 
     def zero_grad(self) -> None:

@@ -19,7 +19,7 @@ TABLE_BITS = 20
 SMALLEST_SECOND_MOMENT = 2.0**-16
 """Relative to the largest of its block. If it were rounded to zero, the first moment would be divided by epsilon"""
 MIN_VALUES = 4096
-"""smaller parameters keep fp32 moments, as in bitsandbytes: norms and biases need the precision, and are small"""
+"""Smaller parameters keep fp32 moments, as in bitsandbytes. Norms and biases need the precision, and are small"""
 
 
 class Moments(Protocol):

@@ -24,12 +24,12 @@ from swarm.train.optim.adamw import EPS
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer
 
 RMS = 0.2
-"""root mean square of the changes that AdamW makes to weights, in learning rates"""
+"""The root mean square of the changes that AdamW makes to weights, in learning rates"""
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""coefficients of the Newton-Schulz iteration"""
+"""The coefficients of the Newton-Schulz iteration"""
 ITERATIONS = 5
 STACK_VALUES = 2**22
-"""matrices of one shape are computed together, up to this number of values"""
+"""Matrices of one shape are computed together, up to this number of values"""
 
 
 class Muon(MatrixOptimizer):

@@ -46,7 +46,7 @@ class OwnStep:
         self._fewest = min(self._most, fewest_step_rows(run, width))
         self.most_tokens = self._most * run.train.sequence_length
         self.rows = self._fewest
-        """Of the next step"""
+        """The rows of the next step"""
 
     @property
     def scale(self) -> float:
