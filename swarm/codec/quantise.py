@@ -102,7 +102,7 @@ def encoded_bytes(num_fine: int, num_coarse: int, bits: int) -> int:
 def quantize_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """Encode fp32 `values` [num_blocks * 256] on their device. The first `num_fine` blocks keep 8 bits.
 
-    Raises NotFinite if a value is not finite or far too large: this peer has nothing to contribute then, and the
+    Raises ValuesNotFinite if a value is not finite or far too large: this peer has nothing to contribute then, and the
     others continue without it.
     """
     return _encode(values.contiguous(), num_fine, bits, subtracts=False)
@@ -215,7 +215,7 @@ class QuantizedVector:
 
     @classmethod
     def of(cls, values: torch.Tensor) -> QuantizedVector:
-        """Quantize values to 8 bits. `values`: fp32 [numel]. Raises NotFinite if one is not finite."""
+        """Quantize values to 8 bits. `values`: fp32 [numel]. Raises ValuesNotFinite if one is not finite."""
         return cls(values.numel(), quantize_values(values, 0, 8))
 
     def read(self) -> torch.Tensor:

@@ -47,7 +47,7 @@ class Codec(ABC):
     # -- what rounds call ---------------------------------------------------------------------------------------------
 
     def pack(self, values: torch.Tensor, shape: PartShape) -> bytes:
-        """The bytes of a contribution. Raises NotFinite."""
+        """The bytes of a contribution. Raises ValuesNotFinite."""
         if not _is_bounded(values):
             raise quantise.ValuesNotFinite("values that are not finite cannot be averaged")
         return self.encode(values, shape)

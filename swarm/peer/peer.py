@@ -43,7 +43,8 @@ from swarm.units import format_count
 lazy from swarm.launch.start_notes import start_notes
 lazy from swarm.peer.health.hang_watch import Computing, HangWatch
 lazy from swarm.peer.model_participant import Participant
-lazy from swarm.peer.result.delivery import DELIVERY, DeliveryObjectSource
+lazy from swarm.peer.result.delivery import DeliveryObjectSource
+lazy from swarm.store.objects import DELIVERY
 
 POLL_S = 0.25
 DAMAGE_PAUSE = "to return to an intact checkpoint"

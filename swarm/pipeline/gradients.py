@@ -99,7 +99,8 @@ class MicrobatchGradients:
         self._notify()
 
     def add_early(self, key: Hashable) -> None:
-        """Let the next step use the gradients of a microbatch, whatever its verdict will be. Raises NotFinite."""
+        """Let the next step use the gradients of a microbatch, whatever its verdict will be. Raises
+        MicrobatchNotFinite."""
         if not self._add_unconfirmed(self._pending[key]):
             raise MicrobatchNotFinite("a gradient that is not finite")
         self.is_mid_step = False

@@ -81,8 +81,8 @@ def tokens_bytes(shape: tuple[int, int], *, vocabulary: int) -> int:
 
 
 def encode_values(values: torch.Tensor, bits: int, *, rotated: bool = False) -> bytes:
-    """Encode activations or gradients for the wire. `values`: fp32 of any shape, on any device. Raises NotFinite if one
-    is not finite."""
+    """Encode activations or gradients for the wire. `values`: fp32 of any shape, on any device. Raises
+    MicrobatchNotFinite if one is not finite."""
     flat = values.detach().reshape(-1)
     rest = -len(flat) % BLOCK_VALUES
     try:
@@ -105,7 +105,7 @@ def decode_values(
 
 
 def encode_pair(values: torch.Tensor, bits: int, *, rotated: bool) -> bytes:
-    """The two variants of a probe, [2, length, hidden]. Raises NotFinite."""
+    """The two variants of a probe, [2, length, hidden]. Raises MicrobatchNotFinite."""
     return encode_values(values[:1], 32) + encode_values(values[1:], bits, rotated=rotated)
 
 

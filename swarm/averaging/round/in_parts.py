@@ -56,7 +56,7 @@ class ContributionEncoder:
             self._inverse = replace(inverse, factors=vectors.stored(factors, 0, inverse.factors.numel()))
 
     def encode(self, start: int, end: int) -> Blob:
-        """The bytes to send for the blocks [start, end). Raises NotFinite."""
+        """The bytes to send for the blocks [start, end). Raises ValuesNotFinite."""
         shape = self._layout.part_shape(start, end, self._bits)
         values = self._offered[start * BLOCK_VALUES : end * BLOCK_VALUES]
         wire = self._keep(self._codec.pack(values, shape))

@@ -196,6 +196,7 @@ class Peer:
         self.bus.listen(self.events.append)
         self.config = SimpleNamespace(no_validation=False, new_swarm=new_swarm, max_memory=None)
         self.trainer = None
+        self.schedule = None
         self.home = SimpleNamespace(path=tmp_path)
         self.entry = SimpleNamespace(folder=tmp_path, store=RunStore(tmp_path), files=LocalFiles(), base_folder=None)
         self.reward = None

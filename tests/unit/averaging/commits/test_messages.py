@@ -282,7 +282,7 @@ def test_the_largest_invitation_fits_a_message(signed_commit: MakeCommit) -> Non
     contact = {"peer_id": "1" * 52, "maddrs": ["/ip6/" + "f" * 195] * MADDRS_PER_MEMBER, "reach": "public"}
     invitation = parse(RoundInvitation, {"proposal": proposal, "contacts": [contact] * MAX_MEMBERS}).model_dump()
     assert len(frames.pack_json({"m": "open", "h": invitation, "n": 0})) < 64 * 1024
-    with pytest.raises(BadMessage, match="malformed Invitation"):
+    with pytest.raises(BadMessage, match="malformed RoundInvitation"):
         parse(RoundInvitation, {"proposal": proposal, "contacts": [contact] * (MAX_MEMBERS + 1)})
 
 
