@@ -243,7 +243,7 @@ def test_a_member_that_cannot_save_delivers_its_newest_intact_weights(large, err
     weights = torch.arange(7 * CHUNK_BYTES // 8, dtype=torch.float32)
     states = [GlobalState(index, 2, 950, weights + index, (), credit={"A" * 30: 950}) for index in range(RUN.fragments)]
     member = Member(friend)
-    vars(member.object_source).update(_write_checkpoint=Mock(side_effect=error), _states=lambda: states)
+    member.object_source._peer = Mock(write_checkpoint=Mock(side_effect=error), averager=Mock(states=lambda: states))
     member.object_source._home.last_run_id = RUN.run_id
     assert f"{tokens} tokens" in member.deliver(store) and stored_progress(store, RUN).tokens == tokens
 
