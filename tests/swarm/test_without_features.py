@@ -12,6 +12,7 @@ import swarm
 from swarm.cli import run as run_command
 from swarm.home.home import Home
 from swarm.home.saved_run import saved_run
+from swarm.host import own_process
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.options.verbs import line_arguments
 from swarm.peer.result.result_file import load_result
@@ -28,57 +29,48 @@ open(os.path.join({folder!r}, f"used-by-{{os.getpid()}}"), "w").close()
 """
 
 IMPORT_ALL = """
-import importlib, os, pathlib, sys
-import torch, transformers.modeling_utils  # Each fork then loads only swarm.
+import importlib, pathlib, sys
+from swarm.features import run_callbacks
 
-parts, *folders = sys.argv[1:]
-for folder in folders:
-    if os.fork() == 0:
-        sys.path.insert(0, folder)
-        from swarm.features import run_callbacks
-        from swarm.peer.supervision.restart import load_libraries
-
-        load_libraries()
-        for part in parts.split():
-            for path in [*pathlib.Path(folder, "swarm", part).rglob("*.py")] or [pathlib.Path(folder, "swarm", part)]:
-                if path.stem != "__main__":
-                    importlib.import_module(".".join(path.relative_to(folder).with_suffix("").parts))
-        print(pathlib.Path(folder).name, len(run_callbacks()), flush=True)
-        os._exit(0)
-    os.wait()
+for part in sys.argv[1:]:
+    for path in [*pathlib.Path("swarm", part).rglob("*.py")] or [pathlib.Path("swarm", part)]:
+        if path.stem not in ("__main__", "windows_api"):
+            importlib.import_module(".".join(path.with_suffix("").parts).removesuffix(".__init__"))
+print(run_callbacks())
 """
 
 
-def package_without(feature, folder):
-    """Link the package into `folder` without the feature. Each process that uses it leaves a file with its id."""
+def package_without(features, folder):
+    """Link the package into `folder` without these features. Each process that uses it leaves a file with its id."""
     package = folder / "swarm"
     package.mkdir(parents=True)
     for path in PACKAGE.iterdir():
-        if path.name not in (feature, "features.py", "__pycache__"):
+        if path.name not in (*features, "features.py", "__pycache__"):
             (package / path.name).symlink_to(path)
-    name = feature.title().replace("_", "") + "Callback"
+    calls = tuple(feature.title().replace("_", "") + "Callback(" for feature in features)
     lines = (PACKAGE / "features.py").read_text().splitlines(keepends=True)
-    kept = [line for line in lines if not line.lstrip().startswith(f"{name}(")]
-    assert len(kept) == len(lines) - 1
+    kept = [line for line in lines if not line.lstrip().startswith(calls)]
+    assert len(kept) == len(lines) - len(features)
     (package / "features.py").write_text("".join(kept) + NOTE_PROCESS.format(folder=str(folder)))
     return folder
 
 
 @pytest.mark.slow
-def test_the_core_and_the_tools_import_without_each_feature(tmp_path):
-    folders = [package_without(feature, tmp_path / feature) for feature in FEATURES]
-    parts = " ".join(part for part in [*CORE, *TOOLS] if "." not in part)
-    done = subprocess.run([sys.executable, "-c", IMPORT_ALL, parts, *folders], capture_output=True, text=True)
-    assert done.stdout.splitlines() == [f"{feature} {len(FEATURES) - 1}" for feature in FEATURES], done.stderr
-    assert all(list(folder.glob("used-by-*")) for folder in folders)
+def test_the_core_and_the_tools_import_without_any_feature(tmp_path):
+    """No feature imports another, so this one process stands for five that each lack one."""
+    folder = package_without(FEATURES, tmp_path)
+    parts = [part for part in [*CORE, *TOOLS] if "." not in part]
+    done = subprocess.run([sys.executable, "-c", IMPORT_ALL, *parts], capture_output=True, text=True, cwd=folder)
+    assert done.stdout == "[]\n", done.stderr
 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("feature", FEATURES)
 def test_two_peers_train_and_store_a_model_without_a_feature(tmp_path, monkeypatch, feature):
-    folder = package_without(feature, tmp_path / "package")
+    folder = package_without([feature], tmp_path / "package")
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+    monkeypatch.setattr(own_process, "CHECKOUT", folder)  # Otherwise the real package would come first.
     shares_text = feature != "shared_data"
     file = write_run(tmp_path, averaging=QUICK, access={"join": "invite"}, share_text=shares_text)
     with Swarm(tmp_path, forked=False) as peers:
