@@ -21,7 +21,7 @@ ALONE = [name for name in NAMES if name not in RESUMED_BY_OTHER_TESTS and list(r
 LOSS_NOISE = 0.4
 """Of the mean over a few steps. An untrained model is worse by at least 0.7"""
 RECIPE_LOSS_NOISE = 2.0
-"""The recipe draws an objective for each row, so its first steps vary more. Its untrained model is worse by 4"""
+"""The recipe draws an objective for each row, so its steps vary more. Its untrained model was worse by 2.8"""
 
 
 def credit_of(folder, peer):

@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM
 
 import swarm
 from swarm.errors import NobodyAnswers
+from swarm.evaluation.scorecard import Scorecard
 from swarm.events import Left, Round
 from swarm.home.control_socket import NotRunning
 from swarm.peer.options.peer_options import EXAMPLE_PEER
@@ -49,8 +50,9 @@ def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
     assert torch.allclose(logits, peer.model(adapter=True)(**tokens).logits, atol=1e-4)
     assert handlers() == before
     assert peer.status()["activity"]["state"] == "complete"
-    steps = peer.status()["complete"]["next_steps"]  # the answers of so small a model may count as degenerated
-    assert steps.get("export it", steps.get("anyway")).startswith("swarm export ")
+    complete = peer.status()["complete"]
+    is_degenerated = bool(Scorecard(**complete["result"]).degeneration)  # the answers of so small a model may be
+    assert complete["next_steps"]["anyway" if is_degenerated else "export it"].startswith("swarm export ")
     with pytest.raises(NotRunning, match="has ended"):
         peer.pause()
 

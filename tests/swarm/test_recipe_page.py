@@ -81,7 +81,8 @@ def test_local_files_are_trained_and_scored(folder, run_here, warm_executable):
     shell = Shell(folder, warm_executable)
     shown = shell.run(START.replace("5M", "10k") + " --listen /ip4/127.0.0.1/tcp/0 --relay off --mdns off")
     assert "is complete" in shown and re.search(r"commonest label +original +trained\n +ade_corpus_v2", shown)
-    run_here(f"{EXPORT} --newest")  # so few tokens teach a random model only to answer with spaces
+    is_worse = "The original model is better" in " ".join(shown.split())  # a random model learns to answer with spaces
+    run_here(f"{EXPORT} --newest" if is_worse else EXPORT)
     card = (folder / "my-jt/README.md").read_text()
     tokens = {name: int(count.replace(",", "")) for name, count in re.findall(r"\| answers \| (\w+) \| ([\d,]+)", card)}
     shares = {name: count / sum(tokens.values()) for name, count in tokens.items()}
