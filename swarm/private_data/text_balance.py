@@ -91,7 +91,7 @@ class TextBalance:
         self._blocked_at = math.inf
         self._clock = 0.0
         self._advanced_at = time.monotonic()
-        self._claimed_step_at = time.monotonic()
+        self._unblocked_at = time.monotonic()
         self._shown_texts: list[RunText] = []
         self._shown_unlisted: set[str] = set()
         self._warning = text_messages.LastingWarning(BALANCE_TOPIC, context.bus)
@@ -297,5 +297,5 @@ class TextBalance:
         if self._lister is not None:
             self._cut.update(text_messages.describe_cuts(self._others), now, solved="no online peer cuts its examples")
         if not (self.awaited or (self._pacer.must_wait() and (self._me.key or self._pacer.report().times))):
-            self._claimed_step_at = now
-        self._pacer.explain_wait(f"for {waits_for}" if now - self._claimed_step_at > SHOW_WAIT_S else "")
+            self._unblocked_at = now
+        self._pacer.explain_wait(f"for {waits_for}" if now - self._unblocked_at > SHOW_WAIT_S else "")

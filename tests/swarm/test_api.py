@@ -12,8 +12,8 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import swarm
+from swarm.checkpoint.scores.scorecard import Scorecard
 from swarm.errors import NobodyAnswers
-from swarm.evaluation.scorecard import Scorecard
 from swarm.events import Left, Round
 from swarm.home.control_socket import NotRunning
 from swarm.peer.options.peer_options import EXAMPLE_PEER

@@ -146,7 +146,7 @@ class PeerText:
 
     def report_changes(self) -> None:
         """Warn if local files have changed. Call it once a second, on the network's event loop."""
-        if self._watch is not None and self._watch.claim_step():
+        if self._watch is not None and self._watch.claim_poll():
             self._looking = asyncio.ensure_future(asyncio.to_thread(self._watch.poll))
 
     def _name_hub_sources(self) -> None:

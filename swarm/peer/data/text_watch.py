@@ -58,8 +58,8 @@ class TextWatch:
             )
         self._store.text_files.write_soon(json.dumps(now))
 
-    def claim_step(self) -> bool:
-        """Whether it is time for `poll`. If so, it is not again until that has been called."""
+    def claim_poll(self) -> bool:
+        """Return whether it is time for `poll`. After True, it returns False until that has been called."""
         is_due = self._used is not None and time.monotonic() >= self._due_at
         if is_due:
             self._due_at = float("inf")
