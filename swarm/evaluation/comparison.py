@@ -152,6 +152,7 @@ def _samples(
     if has_degenerated:
         had, has = (set[int]().union(*_defects(one, indices).values()) for one in (before, after))
         chosen = sorted(has - had)[:1] + chosen
+    chosen = [index for index in chosen if examples[index].is_quotable]
     old, new = ({i: (a.reply or a.text)[:MAX_TEXT_CHARS] for i, a in one.answers.items()} for one in (before, after))
     return [
         ComparedAnswers(

@@ -1,6 +1,7 @@
 """The examples on which a model is measured, in the tokens of that model."""
 
 import hashlib
+import json
 import math
 import re
 import statistics
@@ -14,6 +15,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.checkpoint.scores.scorecard import MAX_SAMPLES
 from swarm.data.base.batch import Batch
 from swarm.data.examples.post_training import AnswerEncoder
+from swarm.data.files.credentials import ALL_FORMS
 from swarm.data.replies.reply_parser import reply_parser
 from swarm.data.rewards.answers import THOUGHT_TOKENS, final_answer
 from swarm.data.text.chat_template import plain_template
@@ -59,6 +61,11 @@ class Example:
     def references(self) -> list[str]:
         """All right answers (accepted_answers.py)."""
         return list(dict.fromkeys([self.reference, *self.row.get("accepted", ())]))
+
+    @property
+    def is_quotable(self) -> bool:
+        """Whether a score may show this example. The held-out rows of a stored run can have access tokens."""
+        return not ALL_FORMS.occur_in(json.dumps(self.row, default=str))
 
     @property
     def is_exact(self) -> bool:

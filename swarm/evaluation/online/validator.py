@@ -407,6 +407,8 @@ class Validator:
         samples = []
         for index in measured.covered(shown).answers:
             example = held_out.dataset.examples[index]
+            if not example.is_quotable:
+                continue
             answer = measured.answers[index]
             prompt = example.text[-SHOWN_PROMPT_CHARS:] + ("\n" if "messages" in example.row else "")
             samples.append({"prompt": prompt, "text": answer.text[:SHOWN_ANSWER_CHARS]})

@@ -223,3 +223,14 @@ def test_file_is_scored_in_the_given_encoding(folder, tmp_path, capsys):
     assert [json.loads(line)["prompt"] for line in answers.read_text().splitlines()] == questions
     assert evaluate.main([str(folder / "export"), "--data", str(table), "--encoding", "czech"]) == 2
     assert "the encoding 'czech' cannot be used" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("field", ["prompt", "completion"])
+def test_a_scorecard_quotes_no_row_with_an_access_token(field):
+    rows = [{"prompt": f"Q{number}", "completion": "yes"} for number in range(3)]
+    rows[1][field] = "Use:\ngsk_" + "aB3d" * 13
+    measured = Measurement(dataset_of(rows))
+    for index in range(3):
+        measured.add_losses(index, [1.0])
+        measured.answers[index] = Answer("no", "no", reward=0.0)
+    assert [sample.prompt for sample in compare(measured, measured, measured.dataset.whole).samples] == ["Q0", "Q2"]

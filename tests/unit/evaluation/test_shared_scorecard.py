@@ -225,3 +225,17 @@ def test_the_owner_accepts_scores_only_in_a_private_run(tmp_path, join):
     )
     ScoreExchange(entry, peer.network, peer.bus).start("Ada", reads_text=True)
     assert handlers == (["scores"] if join == "invite" else [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("prefix", "is_quoted"), [("gsk_", False), ("key_", True)])
+def test_the_validation_of_a_stored_run_quotes_no_row_with_an_access_token(tmp_path, prefix, is_quoted):
+    rows = [{"question": f"{number} {prefix}{'aB3d' * 13}", "answer": "no"} for number in range(20)]
+    source = {"format": "chat", "files": [str(write_rows(tmp_path / "rows.jsonl", rows))], "held_out_percent": 30}
+    sources = {"rows": source | {"ignored_marks": ["more_tokens"]}}
+    weights = make_weights(tmp_path, data=None, sources=sources, train={"sequence_length": 128})
+    peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
+    with Validator(peer) as validator:
+        validator.finish()
+    newest = read_validations(RunStore(peer.entry.folder)).newest
+    assert newest.questions and bool(newest.samples) == is_quoted
