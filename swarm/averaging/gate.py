@@ -1,6 +1,6 @@
 """The gate decides whether a peer trains.
 
-Whoever must stop the training holds the gate for a reason, and releases it when that reason has passed. Training asks
+A component that stops the training holds the gate for a reason, and releases it when that has passed. Training asks
 `may_read` before each step, and the terminal, `swarm status`, the page and the log show `explanation`.
 
 Every reason keeps the peer from reading its text. Some also keep it from serving the microbatches of other peers, so

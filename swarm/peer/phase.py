@@ -17,5 +17,5 @@ class PeerPhase(IntEnum):
     AGREEING = auto()
     """The run is complete, and it exchanges results with the live peers."""
     SERVING = auto()
-    """It has shown its summary, and serves the result to whoever comes."""
+    """It has shown its summary, and serves the result to any peer that asks for it."""
     CLOSED = auto()

@@ -109,7 +109,7 @@ class Origin:
         self._warned_at = float("-inf")
 
     def end(self) -> None:
-        """Ask whoever feeds this origin to draw no more text. What is under way goes on."""
+        """Signal that no more text should be drawn. The microbatches in flight continue."""
         self.is_ending = True
 
     async def run(self, *, until: Callable[[], bool]) -> None:

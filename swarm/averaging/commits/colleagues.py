@@ -18,7 +18,7 @@ class Colleagues:
         self._peers: dict[str, None] = {}
         """The most recent contributor last"""
         self.has_grown = asyncio.Event()
-        """It is set whenever a peer is added. Whoever saves the list clears it."""
+        """This event is set when a peer is added, and cleared by the task that saves the list."""
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._peers)
