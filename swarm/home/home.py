@@ -3,7 +3,7 @@
     identity.key     32 random bytes, the Ed25519 seed of the peer id; mode 600, made once
     lock             locked while a peer runs: two peers with one identity would answer for each other
     state.json       addresses of all peers ever met, those through which others can join, the last ports and run
-    runs/<run_id>/   the files of one run (store/run_store.py)
+    runs/<run_id>/   the files of one run (home/run_store.py)
 
 A swarm has no central server, so a peer can rejoin through any peer that it has met (I5). If state.json is lost, the
 next start needs --initial-peers; if the key is lost, the peer gets a new id. Neither costs any weights.

@@ -1,4 +1,4 @@
-"""Takes a peer out of the rounds while the run ends sooner without it (decisions/trainer_count.py).
+"""Takes a peer out of the rounds while the run ends sooner without it (seats/trainer_count.py).
 
 All members judge by the same commits: the contributions give their speeds, and the largest one gives the duration of
 the previous round. The owner and the fastest peers continue. A surplus peer receives no results, since those would
