@@ -49,6 +49,8 @@ class Example:
     """Whether a generated answer can be right or wrong"""
     is_free: bool = False
     """Whether the answers of its source are free text, which is scored by its overlap (free_text.py)"""
+    is_unsent: bool = False
+    """Whether the row may be one that the newcomers of its run do not get"""
 
     @property
     def text(self) -> str:
@@ -64,8 +66,9 @@ class Example:
 
     @property
     def is_quotable(self) -> bool:
-        """Whether a score may show this example. The held-out rows of a stored run can have access tokens."""
-        return not ALL_FORMS.occur_in(json.dumps(self.row, default=str))
+        """Whether a score may show this example. The held-out rows of a stored run can have access tokens and hidden
+        text."""
+        return not (self.is_unsent or ALL_FORMS.occur_in(json.dumps(self.row, default=str)))
 
     @property
     def is_exact(self) -> bool:

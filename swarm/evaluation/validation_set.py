@@ -17,6 +17,7 @@ from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.files.listing import listing_once
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.answers import THOUGHT_TOKENS
+from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.stream.concatenated_stream import held_out_windows
 from swarm.data.stream.held_out_data import held_out_chats, held_out_questions, held_out_rows, scan_held_out_chats
 from swarm.data.text.tokenizer import load_tokenizer
@@ -85,6 +86,8 @@ class ValidationSet:
             raise ConfigError("none of the text on this machine is held out")
         if not has_reward:
             examples = [_with_tight_limit(example, tokenizer) for example in examples]
+        if isinstance(files, SharedFiles) and files.has_unsent_held_out:
+            examples = [replace(example, is_unsent=True) for example in examples]
         self.digest = replace(dataset, examples=examples).digest
         # shuffled, so that the rows for which there is time are a fair sample
         self.dataset = replace(dataset, examples=[examples[i] for i in seeded_rng("rows").permutation(len(examples))])

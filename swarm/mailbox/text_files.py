@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
+from swarm.data.shared.chunk_store import CHUNK_ENDING, ORIGINAL_ENDING, ChunkStore
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
 from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.disk_use import folder_bytes
@@ -30,7 +30,8 @@ class TextChanges(NamedTuple):
 def text_changes(folder: Path, cleaner: ChunkCleaner, snapshot: RunSnapshot | None) -> TextChanges:
     """How the text in the box has to change. This reads the chunks of a stored run."""
     stored = snapshot.group("text") if snapshot is not None else {}
-    found = {path.name: path for path in folder.glob("*") if re.fullmatch(SNAPSHOT_FILE_NAME, f"text/{path.name}")}
+    paths = (path for path in folder.glob("*") if path.suffix != ORIGINAL_ENDING)
+    found = {path.name: path for path in paths if re.fullmatch(SNAPSHOT_FILE_NAME, f"text/{path.name}")}
     uploads = {name: file_blob(path) for name, path in found.items() if name not in stored}
     resized = {name for name in found.keys() & stored.keys() if stored[name].size != folder_bytes([found[name]])}
     outdated = {name for name in resized if cleaner.is_signed_copy(found[name])}
@@ -50,20 +51,22 @@ def text_changes(folder: Path, cleaner: ChunkCleaner, snapshot: RunSnapshot | No
 def chunks_to_collect(
     store: ChunkStore, cleaner: ChunkCleaner, files: Mapping[str, SealedFile], max_bytes: float
 ) -> dict[Path, SealedFile]:
-    """The chunks of a box that are missing here or are cleaned there, as far as training needs them or they fit."""
-    held_out = [source.held_out for source in store.manifest.sources.values() if source.held_out is not None]
-    kept = {chunk.digest + CHUNK_ENDING for chunk in held_out if store.compressed(chunk) is not None}
+    """The chunks of a box that are missing here or are cleaned there, as far as training needs them or they fit.
+    Held-out rows that they would replace are set aside. Raises DiskFull."""
     first = [*store.wanted(), *(one for source in store.manifest.sources.values() for one in source.train[:1])]
     needed = [chunk.digest + CHUNK_ENDING for chunk in first]
     room = max_bytes - store.disk_bytes
     chosen = {}
     for name in dict.fromkeys([*needed, *files]):
         path = store.folder / name
-        if name not in files or name in kept or not name.endswith(CHUNK_ENDING):
+        if name not in files or not name.endswith(CHUNK_ENDING):
             continue
         growth = files[name].size - folder_bytes([path])
         if growth and (name in needed or growth <= max(0, room)) and not cleaner.is_signed_copy(path):
             chosen[path], room = files[name], room - growth
+    for chunk in store.held_out_chunks:
+        if store.folder / (chunk.digest + CHUNK_ENDING) in chosen:
+            store.keep_original(chunk)
     return chosen
 
 

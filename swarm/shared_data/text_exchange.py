@@ -199,7 +199,7 @@ class TextFetcher:
             offered = set(await self._held_by(store, peer_id, cleaned=True))
         except NetworkError:
             return False
-        for chunk in store.train_chunks:
+        for chunk in store.chunks.values():
             if chunk in offered and store.has(chunk) and not store.has_cleaned(chunk):
                 await self._fetch(store, peer_id, chunk)
                 if not store.has_cleaned(chunk):

@@ -21,6 +21,9 @@ LONGEST_LINE_CHARS = 10_000
 LONG_WORD_CHARS, CONTEXT_CHARS = 25, 60
 _WORD_BYTES = (string.ascii_letters + string.digits + "_-/+").encode()
 _WORD_MASK = bytes(ord("w" if byte in _WORD_BYTES else " ") for byte in range(256))
+_WORD = re.compile(r"[\w/+-]{12,}", re.ASCII)
+"""A shorter part does not give a token away"""
+_RANDOM = re.compile(r"[a-z][A-Z]|[A-Za-z][0-9]|[0-9][A-Za-z]")
 
 
 @dataclass(frozen=True)
@@ -63,10 +66,21 @@ def forms_of(ignored_marks: Collection[str]) -> SecretForms:
 
 
 def without_tokens(sample: Sample) -> Sample:
-    """A document without its lines that have a token of any form. A row with a prompt becomes empty."""
-    if not ALL_FORMS.occur_in_sample(sample):
-        return sample
-    return Sample(sample.name, ALL_FORMS.without_their_lines(sample.text) if sample.kind == "text" else "")
+    """A document without its lines that have a token of any form, and without the part of one at either end. A row with
+    a prompt and a token becomes empty."""
+    if ALL_FORMS.occur_in_sample(sample):
+        sample = Sample(sample.name, ALL_FORMS.without_their_lines(sample.text) if sample.kind == "text" else "")
+    return sample._replace(text=without_cut_tokens(sample.text)) if sample.kind == "text" else sample
+
+
+def without_cut_tokens(text: str) -> str:
+    """A piece of a document can begin or end inside a token. Such a part has no known form, so a first or last word
+    that looks random is left out. A text of one word is a row of its own, and not a piece."""
+    first = _WORD.match(text)
+    last = _WORD.match(text[: -LONGEST_LINE_CHARS - 1 : -1])
+    start = first.end() if first and _RANDOM.search(first[0]) else 0
+    end = len(text) - (last.end() if last and _RANDOM.search(last[0][::-1]) else 0)
+    return text[start:end] if start < end else text
 
 
 def _long_words(text: str) -> Iterator[str]:

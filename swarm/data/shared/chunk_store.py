@@ -4,6 +4,7 @@
     DIGEST.added    a list of the chunks that the owner has added (additions.py)
     DIGEST.chunk    one chunk, compressed with zlib. Peers send these bytes as they are. In a stored run, it can be
                     a cleaned copy (cleaned_chunks.py): `CLEANED`, the owner's signature, and then the compressed rows
+    DIGEST.original a held-out chunk whose place a cleaned copy has taken. It keeps this peer's curve, and is never sent
 
 File names are digests, so no name from the network becomes a path. A chunk is checked when it arrives and whenever it
 is read. A damaged one is deleted, and is then fetched again.
@@ -25,6 +26,7 @@ from swarm.errors import BadMessage, ConfigError, DiskFull
 from swarm.host.files import create_temporary, replace_path
 
 MANIFEST_FILE, CHUNK_ENDING, ADDED_ENDING = "manifest.json", ".chunk", ".added"
+ORIGINAL_ENDING = ".original"
 COMPRESSION_LEVEL = 3
 CLEANED, SIGNATURE_BYTES = b"cleaned:", 64
 
@@ -93,9 +95,12 @@ class ChunkStore:
         return False
 
     @property
+    def held_out_chunks(self) -> list[TextChunk]:
+        return [source.held_out for source in self.manifest.sources.values() if source.held_out is not None]
+
+    @property
     def train_chunks(self) -> list[TextChunk]:
-        """All chunks except the held-out ones."""
-        held_out = {source.held_out for source in self.manifest.sources.values()}
+        held_out = self.held_out_chunks
         return [chunk for chunk in self.chunks.values() if chunk not in held_out]
 
     @property
@@ -132,13 +137,28 @@ class ChunkStore:
     def held_out(self, source: str) -> list[Sample] | None:
         """The held-out samples of a source; None if they are not here."""
         found = self.manifest.sources.get(source)
-        return [] if found is None or found.held_out is None else self.samples(found.held_out)
+        if found is None or found.held_out is None:
+            return []
+        original = _read_verified(self._original_path(found.held_out), found.held_out.digest)
+        return self.samples(found.held_out) if original is None else _decode_samples(original)
+
+    @property
+    def has_originals(self) -> bool:
+        """Whether this peer holds out rows that newcomers do not get."""
+        return any(self._original_path(chunk).exists() for chunk in self.held_out_chunks)
+
+    def keep_original(self, chunk: TextChunk) -> None:
+        """Set the rows of a held-out chunk aside, before a cleaned copy takes its place. Raises DiskFull."""
+        if chunk in self.held_out_chunks and not self.has_cleaned(chunk) and (found := self._read(chunk)):
+            write_private(self._original_path(chunk), found[1])
 
     def add(self, chunk: TextChunk, compressed: bytes) -> None:
         """Keep what a peer has sent. Raises BadMessage if it is not this chunk, and DiskFull. The caller checks the
         signature of a cleaned copy."""
         if _checked(chunk, compressed) is None:
             raise BadMessage("a chunk of the shared text does not match its digest")
+        if compressed.startswith(CLEANED):
+            self.keep_original(chunk)
         write_private(self._path(chunk.digest), compressed)
         with self._changed:
             self._sizes[chunk.digest] = len(compressed)
@@ -161,9 +181,8 @@ class ChunkStore:
 
     def wanted(self) -> list[TextChunk]:
         """The held-out chunks, and then those that training will read next."""
-        held_out = [source.held_out for source in self.manifest.sources.values() if source.held_out is not None]
         with self._changed:
-            return [*held_out, *(chunk for chunks in self._wanted.values() for chunk in chunks)]
+            return [*self.held_out_chunks, *(chunk for chunks in self._wanted.values() for chunk in chunks)]
 
     def wait_for_any(self, chunks: Iterable[TextChunk], *, timeout_s: float) -> bool:
         """Wait until one of these chunks is here. Returns False after the timeout."""
@@ -173,6 +192,9 @@ class ChunkStore:
 
     def _path(self, digest: str) -> Path:
         return self.folder / f"{digest}{CHUNK_ENDING}"
+
+    def _original_path(self, chunk: TextChunk) -> Path:
+        return self.folder / f"{chunk.digest}{ORIGINAL_ENDING}"
 
     def _read(self, chunk: TextChunk) -> tuple[bytes, bytes] | None:
         """(compressed, content)"""

@@ -46,6 +46,12 @@ class SharedFiles(LocalFiles):
             )
         return iter(samples)
 
+    @property
+    def has_unsent_held_out(self) -> bool:
+        """Whether this peer holds out rows that newcomers do not get (cleaned_chunks.py)."""
+        store = ChunkStore.open(self.folder, self._digest)
+        return store is not None and store.has_originals
+
     def may_read(self, path: Path) -> bool:
         return False
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from swarm.config import SourceConfig
 from swarm.config.data import HIDDEN_TEXT
 from swarm.data.base.sample import Sample
-from swarm.data.files.credentials import MORE_TOKENS, without_tokens
+from swarm.data.files.credentials import ALL_FORMS, MORE_TOKENS, without_tokens
 from swarm.data.sources.file_sections import Shard
 from swarm.data.sources.hidden_text import HiddenText
 
@@ -38,7 +38,7 @@ class LateExclusions:
         """What may be trained on of a sample. It is empty if nothing is."""
         shown = self._hidden.shown(sample) if HIDDEN_TEXT in self._marks else sample
         kept = without_tokens(shown) if MORE_TOKENS in self._marks else shown
-        if kept is not shown:
+        if kept != shown and ALL_FORMS.occur_in_sample(shown):
             self._warn("rows and lines with an access token are no longer trained on")
         return kept
 

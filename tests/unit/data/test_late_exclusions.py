@@ -7,6 +7,7 @@ import pytest
 
 from swarm.config import DataConfig, SourceConfig
 from swarm.data.base.sample import Sample
+from swarm.data.files.credentials import without_tokens
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_own_text
 from swarm.data.sources.held_out_split import HeldOutRule, split_samples
@@ -35,6 +36,12 @@ def chats_with_tokens(folder):
 def notes_with_tokens(folder):
     lines = [{"text": f"Open {n}.\n{SECRET} {TOKEN}\nThe end of {n}."} for n in range(ROWS)]
     return write_jsonl(folder / "a.jsonl", lines), "text"
+
+
+def document_of_tokens(folder):
+    """Most cuts through it fall into a token."""
+    (folder / "a.txt").write_text("".join(f"Open {n}.\n{TOKEN}\n" for n in range(10 * ROWS)))
+    return folder / "a.txt", "text"
 
 
 def hidden_sheet(folder):
@@ -134,6 +141,20 @@ def test_concatenated_text_loses_it_too(tmp_path, write):
     config = dataclasses.replace(run_over({"a": {"stdlib": True}}), data=data, sources={})
     text = drawn_text(open_data(config, TOKENIZER, reader="ada", is_resumed=False, cache=tmp_path), 50)
     assert "Open" in text and SECRET not in text
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_the_part_of_a_token_beside_a_held_out_piece_is_not_trained_on(tmp_path, is_streamed):
+    source = stored_source(document_of_tokens, tmp_path, streaming=is_streamed)
+    settings = make_read_settings(run_over({"a": {"stdlib": True}}), source, TOKENIZER)
+    blocks = SampleSource("a", source).open_blocks("key", settings)
+    trained = [group.samples[-1] for number in range(blocks.num_blocks) for group in blocks.read(0, number)]
+    assert count("Open", trained) > ROWS and not count(TOKEN[4:20], trained)
+
+
+@pytest.mark.parametrize("text", ["Internationalization matters", "AB1234567890CD", "See 2027-01-10-2027-01-11"])
+def test_ordinary_words_at_the_ends_of_a_text_stay(text):
+    assert without_tokens(Sample("", text)).text == text
 
 
 def test_a_copy_of_the_text_from_before_is_replaced(tmp_path, monkeypatch):

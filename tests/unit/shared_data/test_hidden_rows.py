@@ -9,7 +9,9 @@ import pytest
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.cleaned_chunks import ChunkCleaner
+from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources import chunk_writer
+from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Bus
 from swarm.home.run_store import RunStore
 from swarm.mailbox.remote_store import SealedFile
@@ -20,7 +22,16 @@ from swarm.shared_data.hidden_rows import remove_hidden_text
 from swarm.shared_data.text_exchange import TEXT, TextFetcher, TextObjectSource
 from tests.unit.data.files.test_shown_cells import workbook
 from tests.unit.data.shared.test_cleaned_chunks import MEMBER
-from tests.unit.data.test_late_exclusions import MARKS, ROWS, SECRET, hidden_column, hidden_sheet, hidden_words
+from tests.unit.data.test_late_exclusions import (
+    MARKS,
+    ROWS,
+    SECRET,
+    TOKEN,
+    document_of_tokens,
+    hidden_column,
+    hidden_sheet,
+    hidden_words,
+)
 from tests.unit.shared_data.test_deleted_rows import is_withheld, owner_of
 from tests.unit.store.test_object_sources import Swarm
 
@@ -50,7 +61,8 @@ def trained(store):
 
 
 def in_box(store):
-    return {path.name: SealedFile(size=path.stat().st_size, pieces=[]) for path in store.folder.iterdir()}
+    paths = (path for path in store.folder.iterdir() if path.suffix != ".original")
+    return {path.name: SealedFile(size=path.stat().st_size, pieces=[]) for path in paths}
 
 
 @pytest.mark.parametrize("write", [hidden_sheet, hidden_column, hidden_words])
@@ -62,6 +74,33 @@ def test_the_owners_chunks_lose_it_and_are_not_withheld(tmp_path, write):
     assert store.held_out("rows") == member.held_out("rows")
     write(tmp_path)
     assert not is_withheld(owner)
+
+
+def sent(store):
+    """All that a peer would send of its text, to newcomers or to a mailbox."""
+    return "\n".join(sample.text for chunk in store.chunks.values() for sample in store.samples(chunk))
+
+
+@pytest.mark.parametrize("write", [hidden_sheet, hidden_column, hidden_words])
+def test_held_out_rows_keep_it_but_are_neither_sent_nor_quoted_with_it(tmp_path, write):
+    owner, member = stored_run(tmp_path, write)
+    files = SharedFiles(owner.run, owner.store().folder)
+    before = ValidationSet(owner.run, files=files, base=None, cache=None)
+    start(owner)
+    store, after = owner.store(), ValidationSet(owner.run, files=files, base=None, cache=None)
+    assert SECRET in str(store.held_out("rows")) and SECRET not in sent(store)
+    assert after.digest == before.digest
+    assert any(one.is_quotable for one in before.dataset.examples)
+    assert not any(one.is_quotable for one in after.dataset.examples if one.source == "rows")
+    uploads = text_changes(store.folder, ChunkCleaner(owner.run, owner.key), None).uploads
+    assert uploads.keys() == {f"text/{name}" for name in in_box(member)}
+
+
+def test_the_parts_of_a_token_that_a_held_out_piece_cuts_are_not_sent(tmp_path):
+    owner, member = stored_run(tmp_path, document_of_tokens)
+    start(owner)
+    assert owner.store().held_out("rows") == member.held_out("rows")
+    assert TOKEN[4:20] not in sent(owner.store()) and "Open" in sent(owner.store())
 
 
 def test_a_filter_that_is_set_later_removes_no_rows(tmp_path):
@@ -96,7 +135,7 @@ def test_a_member_exchanges_its_originals(tmp_path):
         fetcher = TextFetcher(swarm, ChunkCleaner(owner.run, MEMBER), bus=Bus())
         fetching = asyncio.ensure_future(fetcher.run_forever(member, max_bytes=lambda: 10**9))
         async with asyncio.timeout(10 * text_exchange.OFFER_S):
-            while SECRET in trained(member):
+            while SECRET in sent(member):
                 await asyncio.sleep(0.01)
         fetching.cancel()
 
@@ -108,7 +147,7 @@ def test_cleaned_chunks_replace_originals_through_a_mailbox_and_never_the_revers
     owner, member = stored_run(tmp_path)
     start(owner)
     store, cleaner = owner.store(), ChunkCleaner(owner.run, MEMBER)
-    cleaned = {f"{chunk.digest}.chunk" for chunk in store.train_chunks if store.has_cleaned(chunk)}
+    cleaned = {f"{chunk.digest}.chunk" for chunk in store.chunks.values() if store.has_cleaned(chunk)}
 
     def changes(own, other):
         return text_changes(own.folder, cleaner, SimpleNamespace(group=lambda name: in_box(other)))
@@ -116,6 +155,7 @@ def test_cleaned_chunks_replace_originals_through_a_mailbox_and_never_the_revers
     assert changes(store, member).uploads.keys() == changes(store, member).outdated == {f"text/{n}" for n in cleaned}
     assert {path.name for path in chunks_to_collect(member, cleaner, in_box(store), 0)} <= cleaned
     assert {path.name for path in chunks_to_collect(member, cleaner, in_box(store), 10**6)} == cleaned != set()
+    assert member.has_originals
     assert changes(member, store) == ({}, set(), True) and not chunks_to_collect(store, cleaner, in_box(member), 10**6)
     interrupted = member.folder / min(cleaned)
     interrupted.write_bytes((store.folder / interrupted.name).read_bytes()[:100])
