@@ -3,6 +3,7 @@
 Only holders of the fragment are invited. If it has a roster, only its peers and some guests are.
 """
 
+import functools
 from collections.abc import Mapping
 
 from swarm.averaging.context import RoundContext
@@ -33,23 +34,21 @@ class Invitees:
         Those at another version are invited as well. A peer that is behind catches up at that moment; where rounds are
         quicker than heartbeats, it would otherwise never do. A peer that is ahead stops a round that would fork the
         history. Peers whose work was wrong are not invited."""
-        index = fragment.index
-        reputation = self._context.reputation
-        alive = [
-            peer_id
-            for peer_id, status in statuses.items()
-            if status.tip(index) is not None
-            and not status.is_dormant
-            and not reputation.is_caught(peer_id)
-            and (not status.leaving or self._fragments.is_leaving or status.pending[index : index + 1] > [0])
-        ]
+        alive = [peer_id for peer_id, status in statuses.items() if self._takes_part(fragment.index, peer_id, status)]
         state = fragment.ledger.state
         if self.follows_roster(fragment, statuses):
             invited = admission.invitees(self._context, state, alive, statuses)
             alive = [peer_id for peer_id in alive if peer_id in invited]
         level = fragment.progress.peers_at(state.digest, alive)
-        others = [p for p in alive if p not in level and not self._follower.is_excluded(fragment, p)]
-        return level, [p for p in others if self._is_worth_inviting(fragment, statuses[p], level)]
+        others = [peer_id for peer_id in alive if peer_id not in level]
+        others = [peer_id for peer_id in others if not self._follower.is_excluded(fragment, peer_id)]
+        return level, [peer_id for peer_id in others if self._is_worth_inviting(fragment, statuses[peer_id], level)]
+
+    def _takes_part(self, index: int, peer_id: str, status: Status) -> bool:
+        if status.tip(index) is None or status.is_dormant or self._context.reputation.is_caught(peer_id):
+            return False
+        has_pending_tokens = any(status.pending[index : index + 1])
+        return not status.leaving or self._fragments.is_leaving or has_pending_tokens
 
     def _is_worth_inviting(self, fragment: FragmentAverager, status: Status, level: list[str]) -> bool:
         """Return whether to invite a holder that lacks this peer's state. `level` are those that have it."""
@@ -89,24 +88,25 @@ class Invitees:
 
         Otherwise they are the voters, further recent contributors, and some others. The opener takes one of the places
         for recent contributors."""
+        room = policy.MAX_MEMBERS - 1
+        voters = self._voters_among(fragment, holders, room)[:room]
+        rest = [peer_id for peer_id in holders if peer_id not in voters]
+        known = [peer_id for peer_id in rest if peer_id in fragment.applier.known]
+        unknown = [peer_id for peer_id in rest if peer_id not in known]
+
+        leaving = [peer_id for peer_id in holders if fragment.progress.any_leaving([peer_id])]
         version = fragment.ledger.state.version + 1
-        most = policy.MAX_MEMBERS - 1
-        voters: list[str] = []
-        if (roster := fragment.ledger.state.control.roster) is not None:
-            voters = [p for p in roster.peers if p in holders][:most]
-        elif len(holders) > most:
-            committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])
-            voters = [p for p in committee if p != self._me][:most]
-        known = [p for p in holders if p not in voters and p in fragment.applier.known]
-        others = [p for p in holders if p not in voters and p not in known]
-        first = [p for p in holders if fragment.progress.any_leaving([p])]
-        chosen = voters + policy.select_members(
-            known,
-            first=first,
-            fragment=fragment.index,
-            version=version,
-            most=max(0, max(policy.known_places() - 1, most - len(others)) - len(voters)),
-        )
-        return chosen + policy.select_members(
-            others, first=first, fragment=fragment.index, version=version, most=most - len(chosen)
-        )
+        select = functools.partial(policy.select_members, first=leaving, fragment=fragment.index, version=version)
+        known_places = max(policy.known_places() - 1, room - len(unknown))
+        chosen = voters + select(known, most=max(0, known_places - len(voters)))
+        return chosen + select(unknown, most=room - len(chosen))
+
+    def _voters_among(self, fragment: FragmentAverager, holders: list[str], room: int) -> list[str]:
+        """Return the holders whose votes the round needs. Without a roster, that matters only if not all have room."""
+        state = fragment.ledger.state
+        if state.control.roster is not None:
+            return [peer_id for peer_id in state.control.roster.peers if peer_id in holders]
+        if len(holders) <= room:
+            return []
+        committee = fragment.applier.voters.committee(state, [self._me, *holders])
+        return [peer_id for peer_id in committee if peer_id != self._me]
