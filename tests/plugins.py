@@ -1,4 +1,4 @@
-"""Installs plug-ins for one test: the example package, the method of docs/extending.md, and another's optimizer."""
+"""Installs plug-ins for one test: the example package, those of docs/extending.md, and another's optimizer."""
 
 import contextlib
 import re
@@ -56,16 +56,23 @@ def installed(package, groups):
 
 @contextlib.contextmanager
 def installed_plugins():
-    section = (ROOT / "docs" / "extending.md").read_text().partition("### A training method")[2]
-    source, project = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
+    smoothed, signs, project = code_blocks("A complete plug-in")[:3]
+    bold, bold_project = code_blocks("A training method")[:2]
     with (
-        installed("bold", _entry_points(project)) as folder,
+        installed("my-plugins", _entry_points(project)) as folder,
+        installed("bold", _entry_points(bold_project)),
         installed("swarm-sparseloco", _entry_points((EXAMPLE / "pyproject.toml").read_text())),
         installed("lion", {"swarm.optimizers": {"lion": "tests.plugins:Lion"}}),
     ):
-        (folder / "bold.py").write_text(source)
+        for module, source in {"smoothed": smoothed, "signs": signs, "bold": bold}.items():
+            (folder / f"{module}.py").write_text(source)
         sys.path.append(str(EXAMPLE))
         yield
+
+
+def code_blocks(heading):
+    section = (ROOT / "docs" / "extending.md").read_text().partition(f"### {heading}\n")[2]
+    return re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
 
 
 def _entry_points(project):

@@ -39,6 +39,7 @@ class Friends(LocalSwarm):
     [
         ("fine-tune", ["--full", "--lr=0.005"]),
         ("long run with lookahead", ["--from-scratch"]),
+        ("smoothed", ["--full", "--lr=0.005", "--set=mode=smoothed", "--set=codec=signs"]),
         pytest.param("bold", ["--from-scratch", "--set=mode=bold"], marks=pytest.mark.slow),
     ],
 )

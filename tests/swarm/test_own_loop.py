@@ -103,7 +103,11 @@ def test_peers_with_different_classes_end_sooner_with_one_model(folder):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("options", [{"method": "sparseloco", "codec": "topk"}, {"outer_momentum": 0.5}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [{"method": "sparseloco", "codec": "topk"}, {"method": "smoothed", "codec": "signs"}, {"outer_momentum": 0.5}],
+    ids=str,
+)
 def test_a_friends_script_takes_the_method_of_the_run_that_it_joins(folder, options):
     with installed_plugins():
         owner = Script(folder / "a", steps=200, **options)

@@ -1,4 +1,5 @@
-"""The interface of a training method. What a method does not override is as in local SGD.
+"""The interface of a training method. What a method does not override is as in local SGD, which has no speed-up. To
+keep that of the default, derive from `FineTune`.
 
 All peers must get the same bits from an outer step (I1). So every operation in it is elementary and rounded by itself
 as IEEE 754 says: add, multiply, divide and square root, but never addcmul, lerp or `alpha=`, which may fuse two.

@@ -81,10 +81,11 @@ class FineTune(Method):
         return Whitening(NARROW_COLUMNS, bound)
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
-        change = result.average.mul_(self._outer_rate(state, result.trained))
+        change = result.average.mul_(self.outer_rate(state, result.trained))
         return descend(state.weights, change), ()
 
-    def _outer_rate(self, state: GlobalState, trained: Collection[int]) -> float:
+    def outer_rate(self, state: GlobalState, trained: Collection[int]) -> float:
+        """The part of the speed-up that the inner learning rate leaves to the outer step. It is 1 for a lone peer."""
         rate = max(1.0, self.pace.speed_up(trained) / self.inner_scale(state.contributor_history))
         # Contributions that were not whitened overshoot sooner.
         return rate if whitens(state.contributor_history) else math.sqrt(rate)

@@ -7,12 +7,14 @@ from dataclasses import replace
 import pytest
 import torch
 
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.global_state import initial_state
 from swarm.codec.quantise import ValuesNotFinite
 from swarm.codec.round_codec import QUANTIZED, codec_of
 from swarm.codec.seekable import PartShape
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig, canonical_json, run_from_json
 from swarm.errors import BadMessage, PluginError
-from swarm.peer.join.plugin_check import check_plugins, with_plugin_digests
+from swarm.peer.join.plugin_check import LAYOUT, check_plugins, with_plugin_digests
 from swarm.train.memory.memory_modes import MemoryMode, with_each_retention
 from tests.plugins import installed, installed_plugins
 from tests.unit.averaging.live_swarm import play_live, warnings_of
@@ -40,6 +42,34 @@ def test_a_run_without_plug_ins_keeps_its_id():
 @pytest.mark.parametrize("changes", [{}, {"mode": "bold"}, {"adaptive": True, "method_options": {"rate": 0.7}}])
 def test_a_peer_with_the_same_plug_ins_is_admitted(changes):
     check_plugins(run_from_json(canonical_json(with_plugin_digests(sparse(**changes)))))
+
+
+def after_rounds_of_four(**averaging):
+    """The state after 12 rounds in which four peers have drifted alike."""
+    run = with_plugin_digests(replace(PLAIN, averaging=AveragingConfig(adaptive=True, **averaging)))
+    state = initial_state(0, torch.zeros(LAYOUT.numel), outer_step.num_buffers(run))
+    for _ in range(12):
+        state = outer_step.advance(run, state, dict.fromkeys("abcd", 1000), torch.ones(LAYOUT.numel), LAYOUT)
+    return state
+
+
+def test_the_outer_step_of_the_manual_has_the_speed_up_and_the_step_length_of_the_default():
+    default, smoothed = after_rounds_of_four(), after_rounds_of_four(mode="smoothed")
+    assert smoothed.tokens == default.tokens > 2.5 * 12_000
+    # Its momentum still holds 0.3 / 0.7 of a round.
+    torch.testing.assert_close(smoothed.weights, default.weights, rtol=0.5 / 12, atol=0)
+    assert after_rounds_of_four(mode="smoothed", method_options={"beta": 0}).weights.equal(default.weights)
+    assert after_rounds_of_four(mode="sparseloco").tokens == 12_000, "it derives from Method"
+
+
+def test_the_codec_of_the_manual_keeps_signs_and_rejects_other_bytes():
+    codec = codec_of(with_plugin_digests(sparse(codec="signs")), 4)
+    signs = torch.randn(5120, generator=torch.Generator().manual_seed(0)).sign()
+    data = codec.pack(signs * torch.tensor([1.0, 3.0]).repeat(2560), SHAPE)
+    assert len(data) == codec.max_bytes(SHAPE) and codec.unpack(data, SHAPE).equal(2 * signs)
+    for bad in b"", data[:-1], data[:80], b"\xff" * len(data):
+        with pytest.raises(BadMessage):
+            codec.check(bad, SHAPE)
 
 
 def test_a_method_that_differs_in_the_last_bit_is_refused(example, monkeypatch):
