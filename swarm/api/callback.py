@@ -5,6 +5,7 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Iterator
 from functools import partial, update_wrapper
 from types import FrameType
 from typing import Any
@@ -18,7 +19,6 @@ from swarm.api.loop.data_evidence import rows_digest
 from swarm.api.loop.loop_peer import LoopPeer, peer_config
 from swarm.api.optimizer import Optimizer
 from swarm.errors import ConfigError
-from swarm.events import Warning
 
 WATCH_S = 0.5
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
@@ -32,10 +32,10 @@ class TrainerCallback(transformers.TrainerCallback):
     """Makes `trainer.train()` start, resume or join a run, as `swarm.Optimizer` does for a plain loop. Experimental.
 
     The run is as long as the training of its first peer would be alone. The learning rate follows the swarm, each peer
-    shuffles its data differently, and the trainer stops when the run is complete.
+    shuffles its data differently or reads its share of a stream, and the trainer stops when the run is complete.
 
     Args:
-        **options: The keyword arguments of `swarm.Optimizer`, except `steps`, `start_step` and `scheduler`.
+        **options: The keyword arguments of `swarm.Optimizer`, except those about the steps and the scheduler.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -60,7 +60,9 @@ class TrainerCallback(transformers.TrainerCallback):
         scheduler = getattr(parts["lr_scheduler"], "scheduler", parts["lr_scheduler"])
         counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
         options = {"steps": state.max_steps, "scheduler": scheduler if counts_steps else None, **self._options}
-        peer = self._peer = Optimizer(parts["model"], optimizer, start_step=state.global_step, **options)._peer
+        wrapped = Optimizer(parts["model"], optimizer, steps_per_epoch=1, start_step=state.global_step, **options)
+        peer = self._peer = wrapped._peer
+        peer.progress.own_schedule.reads_position = True  # a trainer's other kinds of scheduler follow a metric
         loop = _trainer_frame()
         if loop is not None:
             _check_rows(peer, loop.f_locals["self"])
@@ -70,9 +72,11 @@ class TrainerCallback(transformers.TrainerCallback):
         optimizer.step.local_step = step
         if loop is not None:
             _close_after_training(peer, loop)
-        if peer.seed is not None and not _reseed(parts["train_dataloader"], peer.seed):
-            text = "this peer cannot shuffle its data differently from the others; give each peer other data or order"
-            peer.participant.bus.emit(Warning(text))
+        sampler = _shuffling_sampler(parts["train_dataloader"])
+        if sampler is None and loop is not None:
+            _share_batches(peer, loop.f_locals["self"])
+        elif sampler is not None and peer.seed is not None:
+            _reseed(sampler, peer.seed)
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         if self._started().is_finished:  # what the trainer does after its last step
@@ -102,16 +106,32 @@ class TrainerCallback(transformers.TrainerCallback):
         return self._peer
 
 
-def _reseed(loader: Any, seed: int) -> bool:
-    """Returns False if the order of the data does not depend on a seed."""
+def _shuffling_sampler(loader: Any) -> Any:
+    """The loader's sampler, or None if the order of the data does not depend on a seed, as in a stream."""
     sampler = loader.get_sampler() if hasattr(loader, "get_sampler") else None
+    return sampler if hasattr(sampler, "initial_seed") or hasattr(sampler, "generator") else None
+
+
+def _reseed(sampler: Any, seed: int) -> None:
+    """A sampler without a generator draws from the global one, which the peer has seeded."""
     if hasattr(sampler, "initial_seed"):  # accelerate's, which seeds its generator again in each epoch
-        sampler.initial_seed = seed  # type: ignore[union-attr]
-    elif isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
-        generator.manual_seed(seed)
-    else:
-        return hasattr(sampler, "generator")  # it has none, and draws from the global one
-    return True
+        sampler.initial_seed = seed
+    elif isinstance(sampler.generator, torch.Generator):
+        sampler.generator.manual_seed(seed)
+
+
+def _share_batches(peer: LoopPeer, trainer: transformers.Trainer) -> None:
+    """Make the trainer take the batches of each step from this peer's share of the epoch."""
+    take = partial(type(trainer).get_batch_samples, trainer)
+    shares: dict[Iterator[Any], Iterator[Any]] = {}
+
+    def get_batch_samples(epoch: Iterator[Any], *arguments: Any) -> Any:
+        if epoch not in shares:
+            shares.clear()
+            shares[epoch] = peer.progress.select(epoch, peer.position)
+        return take(shares[epoch], *arguments)
+
+    vars(trainer)["get_batch_samples"] = get_batch_samples
 
 
 def _check_rows(peer: LoopPeer, trainer: transformers.Trainer) -> None:

@@ -1,6 +1,6 @@
 """`swarm.Optimizer`: lets any PyTorch training loop join a swarm. See docs/own-loop.md."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -8,6 +8,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.loop.loop_peer import LoopPeer, peer_config
 from swarm.api.loop.loop_run import draft_run
+from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError
 
@@ -32,7 +33,8 @@ class Optimizer(torch.optim.Optimizer):
         model: The whole model, on one device. Parameters that require gradients and floating-point buffers are shared.
         optimizer: Its optimizer, whose state stays local.
         steps: The optimizer steps that the loop would take alone. With friends, the run is complete after fewer.
-        scheduler: A scheduler of `optimizer` that the loop steps after each optimizer step. It follows the swarm.
+        scheduler: A scheduler of `optimizer` that the loop steps after each step or epoch. It follows the swarm.
+        steps_per_epoch: The optimizer steps between two steps of the scheduler. Default: what the first epoch shows.
         start_step: How many of `steps` a checkpoint from before the run has taken. Default: the scheduler's count.
         join: An invitation. Default: the variable `SWARM_JOIN`; without it, a run is started or resumed.
         run_name: Name of a new run. Default: the class of the model.
@@ -69,6 +71,7 @@ class Optimizer(torch.optim.Optimizer):
         *,
         steps: int,
         scheduler: LRScheduler | None = None,
+        steps_per_epoch: int | None = None,
         start_step: int | None = None,
         join: str | None = None,
         run_name: str | None = None,
@@ -102,7 +105,10 @@ class Optimizer(torch.optim.Optimizer):
         )
         if start_step is not None and (type(start_step) is not int or start_step < 0):
             raise ConfigError("start_step must be a non-negative integer", why=f"got {start_step!r}")
-        self._peer = LoopPeer(config, tensors, draft, scheduler, start_step=start_step, progress=progress)
+        if steps_per_epoch is not None and (type(steps_per_epoch) is not int or steps_per_epoch < 1):
+            raise ConfigError("steps_per_epoch must be a positive integer", why=f"got {steps_per_epoch!r}")
+        schedule = None if scheduler is None else SwarmSchedule(scheduler, steps, steps_per_epoch)
+        self._peer = LoopPeer(config, tensors, draft, schedule, start_step=start_step, progress=progress)
         self._peer.join()
 
     def step(  # type: ignore[override]
@@ -116,19 +122,24 @@ class Optimizer(torch.optim.Optimizer):
             loss: The loss of this step, for `swarm monitor` and `swarm status`.
 
         Raises:
-            SwarmError: The script has other data than the run that it resumes, the run cannot share this step, the
-                owner has removed this peer, or its daemon has ended.
+            SwarmError: The script has other data than the run that it resumes, it reads the same batches as a friend,
+                its learning rate does not follow the swarm, the run cannot share this step, the owner has removed this
+                peer, or its daemon has ended.
         """
         peer = self._peer
         optimizer = self.optimizer
         step = optimizer.step if closure is None else lambda: optimizer.step(closure)
         if hasattr(optimizer, "gradient_state") and not optimizer.gradient_state.sync_gradients:
             return step()  # accelerate is accumulating gradients, so this is no step
-        if peer.schedule is not None and not getattr(optimizer, "step_was_skipped", False):
-            peer.schedule.check_stepped()
-        was_finished = peer.is_finished
-        result = peer.step(step, loss)
-        return closure() if was_finished and closure is not None else result  # Lightning requires the call
+        return peer.step(step, loss, instead=closure)  # Lightning requires that the closure is called
+
+    def batches[T](self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield this peer's share of one pass over a loader or a stream, whose order may be the same at all peers.
+
+        It skips what the run has read and what friends are reading, and ends when this peer has finished. Call it for
+        each epoch, with the training data only. Alone, a script gets all batches.
+        """
+        return self._peer.batches(loader)
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave the run, and load its newest weights into the model. Safe to call twice.
@@ -149,7 +160,10 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def position(self) -> int:
-        """How far the swarm is, from 0 to `steps`, including an estimate of the steps that await a round."""
+        """How far the swarm is, from 0 to `steps`, including an estimate of the steps that await a round.
+
+        A script that sets its learning rate without a scheduler must compute it from this."""
+        self._peer.progress.own_schedule.reads_position = True
         return self._peer.position
 
     @property

@@ -154,6 +154,9 @@ class RunStore:
         "What identifies a training script's data: its first batch, the norms of gradients, and digests of rows",
         IGNORE,
     )
+    loop_notes = File(
+        "loop-notes.json", "The orders in which training scripts have read their batches, and their epochs", IGNORE
+    )
     local_parameters = File(
         "local-parameters.safetensors",
         "Frozen parameters that a training script has changed. The metadata `trained` names an unfrozen one",

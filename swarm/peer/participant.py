@@ -311,7 +311,11 @@ class BaseParticipant(ABC):
         return tokens
 
     def others_train(self) -> bool:
-        return any(status.held() and not status.leaving for status in self.network.directory.alive().values())
+        return bool(self.other_trainers())
+
+    def other_trainers(self) -> list[str]:
+        alive = self.network.directory.alive()
+        return [peer_id for peer_id, status in alive.items() if status.held() and not status.leaving]
 
     def contributors(self) -> tuple[Credit, Mapping[str, str]]:
         """Return who has trained how much of the model, and the names that they chose. Both are by peer id."""

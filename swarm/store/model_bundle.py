@@ -2,7 +2,7 @@
 
 checkpoint/*    the reference to the newest checkpoint
 best/*          the reference to the checkpoint that did best on held-out text
-notes/*         the validation record, the scorecard and the contributors' names
+notes/*         the validation record, the scorecard, the contributors' names and the notes of training scripts
 
 The receiver pulls the objects under a lease, and then adopts the bundle.
 """
@@ -56,7 +56,7 @@ def note_name(file: StoredFile) -> str:
 def pack(store: RunStore, run: RunConfig, newest: Reference, *, with_scores: bool) -> Files:
     """The bundle with a checkpoint of `store`. Raises OSError."""
     bundle = in_group(CHECKPOINT, newest.files())
-    notes = [store.names]
+    notes = [store.names, store.loop_notes]
     if with_scores:
         notes.append(store.scorecard)
         best = best_model(store, Wanted(run.fragments)).checkpoint
@@ -109,6 +109,7 @@ def adopt(
         changes = Transaction(store.folder, scratch)
         try:
             _take_names(store, bundle, changes)
+            _take_note(store.loop_notes, bundle, changes)
             has_record = with_scores and _take_note(store.validation, bundle, changes)
             if with_scores:
                 _take_note(store.scorecard, bundle, changes)

@@ -61,7 +61,7 @@ def test_changed_rates_and_frozen_parameters_survive_a_stop(freezing, folder, ca
 def test_another_experiment_does_not_get_the_first_ones_model(folder, capsys):
     run_until(30, folder, Loop())
     assert_same_weights(run_until(STEPS, folder, Loop(seed=1)).model, Loop(seed=1).train().model)
-    assert run_until(STEPS, folder, Loop()).step == 30 and "pass another run_name" in capsys.readouterr().err
+    assert run_until(STEPS, folder, Loop()).step == 45 and "pass another run_name" in capsys.readouterr().err
     with pytest.raises(ConfigError, match="its own run_name"), Loop().wrap(folder) as next_fold:
         next_fold.step()
 

@@ -67,7 +67,7 @@ class FirstBatch:
             return None
         if not (module.training or torch.is_grad_enabled() or self.noted):  # an evaluation before the training
             return None
-        if self._is_over or self.noted or not _can_be_probed(output):  # the loss may depend on several outputs
+        if self._is_over or self.noted or not can_be_probed(output):  # the loss may depend on several outputs
             self._end()
             return None
         self.noted = {"inputs": _digest(tree_leaves((args, kwargs))), "output": output.detach().to("cpu", copy=True)}
@@ -148,7 +148,7 @@ class DataEvidence:
 
     def watch(self, model: nn.Module) -> None:
         """Add hooks to the model, until `close`. The gradient of its last matrix shows best how well it fits."""
-        self._first = FirstBatch(_trained_module(model), self._stored if self._is_open else {})
+        self._first = FirstBatch(trained_module(model), self._stored if self._is_open else {})
         self._hooks.callback(self._first.close)
         trained = [one for one in model.parameters() if one.requires_grad]
         last: Any = max(reversed(trained), key=lambda one: one.dim() > 1)
@@ -263,16 +263,16 @@ def _parse(content: bytes) -> dict[str, torch.Tensor]:
         raise ValueError(error) from None
 
 
-def _trained_module(model: nn.Module) -> nn.Module:
+def trained_module(model: nn.Module) -> nn.Module:
     """The innermost module that can be called and has all trained parameters. A script may never call the outer one."""
     holders = [child for child in model.children() if any(one.requires_grad for one in child.parameters())]
     if len(holders) != 1 or any(one.requires_grad for one in model.parameters(recurse=False)):
         return model
-    inner = _trained_module(holders[0])
+    inner = trained_module(holders[0])
     return model if type(inner).forward is nn.Module.forward else inner
 
 
-def _can_be_probed(output: object) -> bool:
+def can_be_probed(output: object) -> bool:
     if type(output) is not torch.Tensor or torch._C._functorch.is_functorch_wrapped_tensor(output):
         return False
     return output.requires_grad and 1 < output.numel() <= MAX_PROBED_VALUES

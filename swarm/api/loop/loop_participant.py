@@ -10,6 +10,7 @@ import torch
 from swarm.api.loop.data_evidence import DataEvidence
 from swarm.api.loop.frozen_sample import check_and_share
 from swarm.api.loop.local_parameters import LocalParameters, check_shared
+from swarm.api.loop.loop_notes import LoopNotes
 from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY, check_same_model, new_run, stored_run
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.averager import Averager
@@ -101,6 +102,8 @@ class LoopParticipant(BaseParticipant):
         self._copies: WeightCopies | None = None
         """None unless a round has written to the weights since the last `apply_rounds`"""
         self._unused_rounds: list[Round] = []
+        self.savers: list[Callable[[], None]] = []
+        """They store more of the script's state with each checkpoint"""
         bus.listen(self._on_event)
         self._steps_since_restart: int | None = None
         """None while the optimizer's state fits the weights"""
@@ -132,6 +135,7 @@ class LoopParticipant(BaseParticipant):
         self.local = LocalParameters(tensors, self.entry.store, self.bus)
         self.local.serve(self.network)
         self.evidence = DataEvidence(self.entry.store, is_resumed=self.is_resumed)
+        self.notes = LoopNotes(self.run, self.network, self.entry.store.loop_notes)
         check_shared(self.network, self.run.access.owner or "")
         is_restored = self._optimizer.param_groups[0].get(RUN_KEY) == self.run.run_id
         if not (is_restored and self.local.file.exists()):  # else its checkpoint has changed frozen parameters
@@ -247,7 +251,11 @@ class LoopParticipant(BaseParticipant):
         never contribute again."""
         if not all(bool(one.detach().sum(dtype=torch.float32).isfinite()) for one in self._tensors.parameters.values()):
             self.bus.emit(Warning("training has diverged: weights are not finite. Continuing from the swarm's weights"))
-            self._discard(Ledger.discard_drift)
+            self.discard_steps()
+
+    def discard_steps(self) -> None:
+        """Discard the steps that are in no round yet."""
+        self._discard(Ledger.discard_drift)
 
     def _discard(self, discard: Callable[[Ledger], object]) -> None:
         for ledger in self.rounds.ledgers().values():
@@ -279,6 +287,8 @@ class LoopParticipant(BaseParticipant):
     def _save_local_state(self) -> None:
         self.local.save()
         self.evidence.save(self.trained_steps())
+        for save in self.savers:
+            save()
 
     def before_write(self, fragment: int) -> None:
         """Remember the weights before a round changes them, so that their copies can follow."""

@@ -10,17 +10,17 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
 from swarm.api.loop.loop_participant import POLL_S, LoopParticipant
+from swarm.api.loop.loop_progress import LoopMistake, LoopProgress, SameBatches
 from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY
 from swarm.api.loop.messages import Messages, complete_error, replaced_error
 from swarm.api.loop.schedule import SwarmSchedule
@@ -142,7 +142,7 @@ class LoopPeer:
         config: PeerConfig,
         tensors: SharedTensors,
         draft: RunConfig,
-        scheduler: LRScheduler | None,
+        schedule: SwarmSchedule | None,
         *,
         start_step: int | None,
         progress: bool,
@@ -150,7 +150,7 @@ class LoopPeer:
         self._config = config
         self._tensors = tensors
         self._draft = draft
-        self.schedule = None if scheduler is None else SwarmSchedule(scheduler)
+        self._schedule = schedule
         self.is_finished = False
         self._closing = threading.RLock()
         self._steps = draft.train.total_tokens
@@ -181,6 +181,9 @@ class LoopPeer:
             self._dashboard.watch(self.participant)
             self.signals.install()
             self.participant.wait_for_company()
+            self.progress = LoopProgress(self.participant, self._tensors, self._schedule, self._messages, self._steps)
+            self.progress.watch(self._stack)
+            self.participant.savers.append(self.progress.save)
             leads = self._reconcile(was_loaded=False)
             self.seed = None if leads and self.participant.config.new_swarm else self._own_seed()
             evidence = self.participant.evidence
@@ -225,9 +228,11 @@ class LoopPeer:
         self._group, step = self._tensors.optimizer.param_groups[0], self._start_step
         if self._group.get(RUN_KEY) == self.participant.run.run_id:
             step = self._group[STEP_KEY]
-        elif step is None and self.schedule is not None:
-            step = self.schedule.own_position()
-        leads = self.participant.continue_from(step if step and step < self._steps else 0, was_loaded=was_loaded)
+        elif step is None and self._schedule is not None:
+            step = self._schedule.own_steps()
+        step = step if step and step < self._steps else 0
+        leads = self.participant.continue_from(step, was_loaded=was_loaded)
+        self.progress.begin(self.position, restored=min(step, self._start_step or step))
         self._writes = self._tensors.num_writes()
         return leads
 
@@ -262,25 +267,51 @@ class LoopPeer:
         until = time.time() + 7 * DURATIONS["d"]
         return shortened(invite_line(self.participant.home, self.participant.run, until=until, uses=uses).command)
 
-    def step[T](self, optimizer_step: Callable[[], T], loss: torch.Tensor | float | None = None) -> T | None:
-        """Call `optimizer_step` unless the peer has finished, and finish it if the run is complete."""
+    def batches[T](self, loader: Iterable[T]) -> Iterator[T]:
+        """Yield this peer's share of one pass over the loader, until the peer has finished."""
+        if self.is_finished:
+            return
+        if self.participant.script_weights:
+            self._before_first_step()
+        for batch in self.progress.select(loader, self.position):
+            yield batch
+            if self.is_finished:
+                return
+
+    def step[T](
+        self,
+        optimizer_step: Callable[[], T],
+        loss: torch.Tensor | float | None = None,
+        *,
+        instead: Callable[[], T] | None = None,
+    ) -> T | None:
+        """Call `optimizer_step`, and finish the peer if the run is complete.
+
+        `instead` is called if the peer has finished, or the run has already had this batch."""
         if self._refusal is not None:
             raise self._refusal
         if self.participant.script_weights and not self.is_finished:
             self._before_first_step()
-        if self.schedule is not None:
-            self.schedule.move_to(min(self.position, self._steps - 1))
         if self.is_finished:
+            if self._schedule is not None:  # the loop may go on, and some schedulers raise an error after their end
+                self._schedule.move_to(min(self.position, self._steps - 1))
             self.participant.check_data(is_last=True)
             self.close()
             self._messages.step_after_end()
-            return None
+            return instead() if instead else None
         result = None
         with self.signals.deferred():
             try:
-                with self.participant.stepping():
-                    result = optimizer_step()
+                if self.progress.before_step(self.position):
+                    with self.participant.stepping():
+                        result = optimizer_step()
+                else:
+                    result = instead() if instead else None
+                    self.participant.apply_rounds()
                 self._after_step(loss)
+            except LoopMistake as error:
+                self._leave_after(error)
+                raise
             except SwarmError as error:
                 if not self.participant.network.daemon_alive():
                     time.sleep(ECHO_S)  # a signal to the whole job may have ended it, and is about to arrive here
@@ -289,6 +320,14 @@ class LoopPeer:
                     self.close()
                     raise
         return result
+
+    def _leave_after(self, mistake: LoopMistake) -> None:
+        """Leave in order, so that no friend waits for this peer, and the corrected script resumes."""
+        self._refusal = mistake
+        if isinstance(mistake, SameBatches):
+            self.participant.discard_steps()
+            self._writes = self._tensors.num_writes()
+        self.finish()
 
     def _before_first_step(self) -> None:
         """Lightning, like many scripts, restores its checkpoint after it has built the optimizer."""
@@ -312,7 +351,9 @@ class LoopPeer:
         if is_last or now - self._polled_at >= POLL_S:
             self.record_loss(loss)
             self._poll()
-        self._tensors.optimizer.param_groups[0].update({RUN_KEY: participant.run.run_id, STEP_KEY: self.position})
+        position = self.position
+        self.progress.after_step(position)
+        self._tensors.optimizer.param_groups[0].update({RUN_KEY: participant.run.run_id, STEP_KEY: position})
         self._writes = self._tensors.num_writes()
 
     def record_loss(self, loss: torch.Tensor | float | None) -> None:

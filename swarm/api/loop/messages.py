@@ -46,6 +46,12 @@ class Messages:
     def resumed(self, run_id: str) -> None:
         self._warn(f"resuming the run {run_id}. For other data or initial weights, pass another run_name")
 
+    def skipping(self, steps: int) -> None:
+        self._warn(
+            f"the loop begins its data again, so step() changes nothing until step {steps:,}, where it had stopped."
+            " To get there at once, loop over optimizer.batches(loader)"
+        )
+
     def step_after_end(self) -> None:
         self._warn("this peer has left its run, so step() changes nothing. End the loop when is_finished is true")
 

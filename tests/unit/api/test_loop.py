@@ -1,4 +1,4 @@
-"""The parts of swarm.Optimizer that need no network: shared tensors, the run's settings and the schedule."""
+"""The parts of swarm.Optimizer that need no network: shared tensors and the run's settings."""
 
 import copy
 import dataclasses
@@ -9,14 +9,12 @@ from pathlib import Path
 import pytest
 import torch
 from torch import nn
-from torch.optim import lr_scheduler
 
 import swarm
 from swarm.api.loop.frozen_sample import FrozenSample
 from swarm.api.loop.loop_participant import WeightCopies
-from swarm.api.loop.loop_run import check_same_model, draft_run, peak_rate
+from swarm.api.loop.loop_run import check_same_model, draft_run
 from swarm.api.loop.messages import Messages
-from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.state import outer_step, policy, result_size
 from swarm.averaging.state.layout import fragment_layout
@@ -191,6 +189,7 @@ def test_a_model_of_several_processes_is_refused(kind):
         ({"steps": 0}, "steps must be a positive integer"),
         ({"steps_per_round": 2.5}, "steps_per_round must be a positive integer"),
         ({"start_step": -1}, "start_step must be a non-negative integer"),
+        ({"steps_per_epoch": 0}, "steps_per_epoch must be a positive integer"),
         ({"run_name": "My Run"}, "name must be"),
         ({"hom": "x"}, "did you mean home"),
         ({"join": "hello"}, "not a join command"),
@@ -202,61 +201,6 @@ def test_a_wrong_argument_is_refused_before_anything_is_stored(change, what, tmp
     with pytest.raises(ConfigError, match=what):
         swarm.Optimizer(**arguments, home=tmp_path / "home")
     assert not (tmp_path / "home").exists()
-
-
-SCHEDULERS = {
-    "cosine": lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 20),
-    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=20),
-    "lambda": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: step / 20),
-    "sequential": lambda optimizer: lr_scheduler.SequentialLR(
-        optimizer, [lr_scheduler.LinearLR(optimizer, 0.1, total_iters=5), lr_scheduler.StepLR(optimizer, 4)], [5]
-    ),
-    "chained": lambda optimizer: lr_scheduler.ChainedScheduler([lr_scheduler.ExponentialLR(optimizer, 0.9)]),
-}
-
-
-@pytest.mark.parametrize("name", SCHEDULERS)
-def test_a_scheduler_has_the_rates_of_the_swarms_position(name):
-    def rates(positions, *, follows):
-        optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1, momentum=0.9)
-        scheduler, found = SCHEDULERS[name](optimizer), []
-        assert peak_rate(optimizer) == pytest.approx(0.1)
-        schedule = SwarmSchedule(scheduler)
-        for position in positions:
-            if follows:
-                schedule.check_stepped()
-                schedule.move_to(position)
-            found.append((optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["momentum"]))
-            optimizer.step()
-            scheduler.step()
-        return found
-
-    alone, positions = rates(range(20), follows=False), [3, 4, 4, 4, 9, 10, 19, 19, 19]
-    assert rates(positions, follows=True) == [alone[position] for position in positions]
-
-
-def test_a_scheduler_of_epochs_or_of_a_metric_is_refused():
-    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
-    with pytest.raises(ConfigError, match="cannot follow the swarm"):
-        SwarmSchedule(lr_scheduler.ReduceLROnPlateau(optimizer))
-    schedule = SwarmSchedule(lr_scheduler.StepLR(optimizer, 1))
-    schedule.move_to(0)
-    with pytest.raises(ConfigError, match="was not stepped"):
-        schedule.check_stepped()
-
-
-def test_a_scheduler_of_batches_is_left_alone_until_it_has_to_follow():
-    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
-    schedule = SwarmSchedule(scheduler := lr_scheduler.StepLR(optimizer, 1))
-    for position in [*range(20), 25]:
-        assert scheduler.last_epoch == 2 * min(position, 20)
-        schedule.check_stepped()
-        schedule.move_to(position)
-        optimizer.step()
-        scheduler.step()
-        scheduler.step()
-    with pytest.raises(ConfigError, match="was not stepped once"):
-        schedule.check_stepped()
 
 
 @pytest.mark.parametrize("example", ["plain_loop.py", "trl_sft.py"])
