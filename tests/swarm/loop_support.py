@@ -44,8 +44,9 @@ class Recipe:
 
 
 class Loop:
-    def __init__(self, recipe=None, *, seed=0):
+    def __init__(self, recipe=None, *, seed=0, stride=1):
         torch.manual_seed(seed)
+        self.stride = stride
         self.recipe = recipe = recipe or Recipe()
         self.layers = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 1)).to(recipe.dtype)
         self.model, self.step = nn.ModuleDict({"layers": self.layers}), 0
@@ -77,7 +78,8 @@ class Loop:
             self.layers[0].requires_grad_(self.step >= 10)
         for part in range(parts):
             with self.accumulate():
-                (self.loss((self.step % STEPS, slice(part, None, parts))) * recipe.loss_scale / parts).backward()
+                rows = self.step * self.stride % STEPS, slice(part, None, parts)
+                (self.loss(rows) * recipe.loss_scale / parts).backward()
                 if recipe.accumulation == "accelerate" or part == parts - 1:
                     self.optimizer.step()
                     if self.scheduler is not None:

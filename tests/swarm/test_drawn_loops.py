@@ -55,7 +55,7 @@ def test_alone_a_loop_ends_with_its_unwrapped_loss(seed, folder):
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", SHARED_SEEDS)
 def test_two_peers_end_with_equal_models(seed, folder):
-    owner, friend = Loop(draw(seed)), Loop(draw(seed))
+    owner, friend = Loop(draw(seed)), Loop(draw(seed), stride=-1)
     untrained = owner.loss()
     with owner.wrap(folder / "a") as first, friend.wrap(folder / "b", join=first.invite()) as second:
         # Steps that miss a round are added to the next one. Twelve of them would repeat most of this task's descent,
