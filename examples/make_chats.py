@@ -1,4 +1,4 @@
-"""Prints chats.jsonl, the 200 short chats that README and docs/getting-started.md train on."""
+"""Prints chats.jsonl, the 200 short chats that docs/other-jobs.md trains on."""
 
 import json
 

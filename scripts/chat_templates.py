@@ -14,7 +14,7 @@ Each NAME.jinja gets a byte-level tokenizer with the template's own markers as s
 Where NAME_training.jinja marks the assistant's turns, as TRL's do, the targets of a question and its answer are
 compared with the mask that TRL's assistant_only_loss uses. The exit code is 1 if anything is wrong.
 
-docs/data.md lists the common repairs. These are the others:
+docs/reference/input-formats.md lists the common repairs. These are the others:
 
     the template                                      what is trained
     has a field for reasoning                         <think> tags in the content are moved there

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reads inputs of a usual size, of ten times that, and past each limit of docs/data.md, and prints the CPU time and the
+"""Reads inputs of a usual size, of ten times that, and past each limit of the readers, and prints the CPU time and the
 growth of memory. Each runs in a process of its own that is capped at 60 s of CPU and 2 GB more memory (Linux).
 
     scripts/data_limits.py [NAME ...]

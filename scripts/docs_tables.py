@@ -74,7 +74,7 @@ def _yaml_default(value: ast.expr | None) -> str:
 def _prose(text: str) -> str:
     """A docstring or help text on one line. Its links are relative to docs/, and its source paths are dropped."""
     text = re.sub(r" \([\w/]+\.py\)", "", " ".join(text.split()))
-    text = re.sub(r"\]\((?=[\w-]+\.md)", "](../", text)
+    text = re.sub(r"\]\((?=[\w/-]+\.md)", "](../", text)
     begins_with_name = re.match(r"(auto|trainer|starting),|llama\.cpp|\w+(:| ?\|)", text)  # such as a list of values
     return text if begins_with_name else text[:1].upper() + text[1:]
 
@@ -89,7 +89,7 @@ def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def run_file_page() -> Iterator[str]:
     header, advanced = ("key", "default", "meaning"), []
     yield "# Run file keys"
-    yield "[Run files](../run-config.md) has examples. A run config can have about 8,000 bytes as JSON."
+    yield "[Run files](../settings.md#run-files) has examples. A run config can have up to 16,000 bytes as JSON."
     for section, dataclass in SECTIONS.items():
         rows = []
         for key, _, default, text in fields_of(dataclass):
@@ -98,12 +98,12 @@ def run_file_page() -> Iterator[str]:
             elif key not in FILLED_IN_KEYS:
                 rows.append((f"`{key}`", default, text))
         if not section:
-            rows.append(("`format`", "", "With `10`, the file gets no [long-run defaults](../tuning.md#long-runs)"))
+            rows.append(("`format`", "", "With `11`, the file gets no [long-run defaults](../settings.md#long-runs)"))
         yield f"## `{section}`" if section else "## Top level"
         yield _table(header, rows)
     yield "## Advanced keys"
     yield (
-        "Runs from `--model` work without edits to these keys; see [Tuning](../tuning.md). An adaptive run\n"
+        "Runs from `--model` work without edits to these keys; see [Settings](../settings.md). An adaptive run\n"
         "chooses the keys marked * by itself, and refuses a file that sets them."
     )
     yield _table(header, advanced)
@@ -149,7 +149,7 @@ def events_page() -> Iterator[str]:
     yield "# Events"
     yield (
         "`swarm peer --ui json` prints each event as a JSON object whose key `event` has its name. The\n"
-        "[Python API](../python-api.md) yields the classes of `swarm.events`. Later versions may add fields."
+        "[Python API](../python.md#the-api) yields the classes of `swarm.events`. Later versions may add fields."
     )
     for event in vars(events).values():
         if isinstance(event, type) and issubclass(event, events.Event) and event is not events.Event:

@@ -429,7 +429,7 @@ The script tries the {len(failed)} causal language models of transformers \
 
 A config can need more than its family's tiny one. With convolutional or linear-attention layers, or with a sliding
 window shorter than a row, texts are unpacked and prefixes are refused. So each new run begins with a
-[trial step](../run-config.md#pretrained-models-and-lora) of its own architecture.
+[trial step](input-formats.md#models) of its own architecture.
 
 | `model_type` | full | LoRA | chats | stages | export | prefixes |
 |---|---|---|---|---|---|---|

@@ -1,7 +1,6 @@
-"""Installs plug-ins for one test: the example package, those of docs/extending.md, and another's optimizer."""
+"""Installs plug-ins for one test: the example package, those of docs/python.md, and another's optimizer."""
 
 import contextlib
-import re
 import sys
 import tempfile
 import tomllib
@@ -11,6 +10,7 @@ from unittest import mock
 import torch
 
 from swarm.config import plugins
+from tests.manual import code_blocks
 
 ROOT = Path(__file__).parents[1]
 EXAMPLE = ROOT / "examples" / "swarm-sparseloco"
@@ -56,8 +56,8 @@ def installed(package, groups):
 
 @contextlib.contextmanager
 def installed_plugins():
-    smoothed, signs, project = code_blocks("A complete plug-in")[:3]
-    bold, bold_project = code_blocks("A training method")[:2]
+    smoothed, signs, project = code_blocks("python.md", "### A complete plug-in")[:3]
+    bold, bold_project = code_blocks("python.md", "### A training method")[:2]
     with (
         installed("my-plugins", _entry_points(project)) as folder,
         installed("bold", _entry_points(bold_project)),
@@ -68,11 +68,6 @@ def installed_plugins():
             (folder / f"{module}.py").write_text(source)
         sys.path.append(str(EXAMPLE))
         yield
-
-
-def code_blocks(heading):
-    section = (ROOT / "docs" / "extending.md").read_text().partition(f"### {heading}\n")[2]
-    return re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
 
 
 def _entry_points(project):

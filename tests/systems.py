@@ -1,4 +1,4 @@
-"""For the tests that also run on Windows (docs/platforms.md)."""
+"""For the tests that also run on Windows (docs/hardware.md)."""
 
 import ctypes
 import re

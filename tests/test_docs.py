@@ -10,22 +10,25 @@ import re
 import shlex
 from pathlib import Path
 
+import docs_names
 import docs_tables
 import pytest
 import yaml
 
 from swarm.cli import command_module
 from swarm.config import run_from_dict
+from tests.manual import BLOCK, code_blocks, section
 
 ROOT = Path(__file__).parent.parent
 README = ROOT / "README.md"
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("scripts/*/README.md")])
 TEXTS = {path: path.read_text() for path in PAGES}
-BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE = re.compile(r"`((?:python -m swarm\.\w+|swarm [a-z]+ -|scripts/)[^`]*)`")
 LINK = re.compile(r"\]\(([^)]+)\)")
 PLACES = ["", "swarm", "swarm/averaging", "tests", "tests/unit"]
 """folders to which the paths of source files in the manual are relative"""
+MOST_WORDS = 32_000
+"""The limit for the manual without its reference. A new rule must be worth the words of an old one."""
 PARSER_MODULES = {
     "monitor": "swarm.cli.monitor",
     "export": "swarm.cli.export",
@@ -83,7 +86,7 @@ def test_every_command_parses(command):
 
 
 def test_the_public_names_of_the_manual_exist():
-    public = TEXTS[ROOT / "docs" / "python-api.md"].partition("## Lower-level modules")[2]
+    public = section("python.md", "### Public modules")
     modules = re.findall(r"`(swarm\.\w+)`", public)
     imports = re.findall(r"(?m)^from (swarm[\w.]*) import (\w+)$", "".join(blocks("python")))
     assert len(modules) == 5 and len(imports) >= 3
@@ -113,8 +116,9 @@ def test_every_relative_link_leads_somewhere():
 
 def test_every_page_that_the_code_names_exists():
     sources = [*ROOT.glob("swarm/**/*.py"), *ROOT.glob("scripts/**/*.py"), *ROOT.glob("peers/**/*.yaml")]
+    sources += [*ROOT.glob("simulators/**/*.py"), *ROOT.glob("examples/**/*.py")]
     named = {link for path in sources for link in re.findall(r"(?<!/)docs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())}
-    assert "docs/gpus.md" in named
+    assert "docs/hardware.md" in named
     assert {link for link in named if not leads_somewhere(link, README)} == set()
 
 
@@ -146,11 +150,11 @@ def test_the_first_screen_of_the_readme_describes_the_system_and_has_two_command
 
 def test_the_loop_of_the_readme_is_that_of_the_manual():
     [loop] = blocks("python", [README])
-    assert loop in blocks("python", [ROOT / "docs" / "own-loop.md"])[0]
+    assert loop in code_blocks("python.md", "## Your own loop")[0]
 
 
 def test_the_api_page_shows_the_example_that_is_tested():
-    example = blocks("python", [ROOT / "docs" / "python-api.md"])[0]
+    example = code_blocks("python.md", "## The API")[0]
     assert example == (ROOT / "examples" / "finetune.py").read_text()
 
 
@@ -165,9 +169,7 @@ def test_the_examples_are_run_configs():
 
 
 def test_every_source_file_that_is_named_exists():
-    names = ["architecture", "internals", "extending", "contributing", "trust-and-limits"]
-    names += ["reference/stored-formats", "reference/wire-formats"]
-    pages = [ROOT / "docs" / f"{name}.md" for name in names]
+    pages = ROOT.glob("docs/**/*.md")
     named = {name for page in pages for name in re.findall(r"`((?:\w+/)*[a-z_]+\.py)`", TEXTS[page])}
     assert len(named) > 40
     assert {name for name in named if not any((ROOT / place / name).is_file() for place in PLACES)} == set()
@@ -182,9 +184,21 @@ def test_error_messages_that_are_explained_are_ours():
     """Somebody who searches the manual for a message must find it."""
     source = "\n".join(path.read_text() for path in (ROOT / "swarm").rglob("*.py"))
     plain = re.sub(r"\{[^{}]*\}", "...", re.sub(r'"\n\s+f?"', "", source))
-    wrong = []
-    for row in TEXTS[ROOT / "docs" / "troubleshooting.md"].splitlines():
-        if row.startswith("|") and "`" in row:
-            for message in re.findall(r"`([^`]+)`", row.split("|")[1]):
-                wrong += [message for part in re.split(r"\.\.\.|: ", message) if part.strip() not in plain]
-    assert wrong == []
+    tables = section("running-a-peer.md", "## Troubleshooting") + section("running-a-peer.md", "### Why a peer waits")
+    rows, wrong = re.findall(r"(?m)^\| `.*", tables), []
+    for row in rows:
+        for message in re.findall(r"`([^`]+)`", row.split("|")[1]):
+            wrong += [message for part in re.split(r"\.\.\.|: |^for ", message) if part.strip() not in plain]
+    assert len(rows) > 30 and wrong == []
+
+
+def test_the_manual_stays_short():
+    assert sum(len(page.read_text().split()) for page in ROOT.glob("docs/*.md")) <= MOST_WORDS
+
+
+def test_names_are_found_only_in_code():
+    page = "Give `--max-disk 5GB` to `swarm follow`, and not --lr.\n```sh\nHF_HOME=x tools/run.py a.b_c\n```\n"
+    assert docs_names.names_in([page]) == {
+        *("--max-disk", "GB", "swarm follow", "swarm", "follow"),
+        *("HF_HOME", "x", "a", "b_c"),
+    }

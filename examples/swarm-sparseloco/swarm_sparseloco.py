@@ -1,7 +1,11 @@
 """Sparse rounds after SparseLoCo (https://arxiv.org/abs/2508.15706), as two plug-ins for swarm.
 
 A peer sends only the largest values of each chunk of its drift, with two bits each. The rest is sent in later rounds.
-This error feedback acts like an outer momentum, so the outer step has none. docs/extending.md follows this example.
+This error feedback acts like an outer momentum, so the outer step has none. Its method has no speed-up.
+
+The example differs from the paper in two ways, because of how a round works. What a peer has not sent stays in its
+working weights instead of a separate buffer, and `averaging.error_feedback` is its decay. And peers receive the average
+instead of each other's contributions, so the average is made sparse too.
 """
 
 from dataclasses import dataclass, replace

@@ -72,7 +72,7 @@ train:
   total_tokens: 3_540_000_000
   weight_decay: 0.01  # AdamW's own; not in the card
   clip_norm: 1.0  # not in the card
-  # The card names no schedule. These keys suit outer momentum, as in other long runs (docs/tuning.md).
+  # The card names no schedule. These keys suit outer momentum, as in other long runs (docs/settings.md).
   warmup_tokens: 106_200_000
   plateau: 0.74  # the tasks begin at the full rate
   final_learning_rate: 0.0
@@ -82,8 +82,8 @@ train:
 averaging:
   mode: local
   max_round_s: 7200.0
-  # For home connections: one bit per value, and learning rates that follow the number of peers (docs/methods.md).
-  # docs/gpt-jt.md has the keys for GPT-JT's own averaging.
+  # For home connections: one bit per value, and learning rates that follow the number of peers (docs/how-it-works.md).
+  # docs/other-jobs.md has the keys for GPT-JT's own averaging.
   tokens_per_round: 3_276_800  # 25 steps of 64 x 2048. Slow connections make rounds longer
   long_run: true
   lookahead: true

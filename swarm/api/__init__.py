@@ -1,1 +1,1 @@
-"""The Python API: `swarm.start` and `swarm.join`. See docs/python-api.md."""
+"""The Python API: `swarm.start` and `swarm.join`. See docs/python.md."""

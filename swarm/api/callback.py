@@ -1,4 +1,4 @@
-"""`swarm.TrainerCallback`: lets a trainer of transformers or TRL join a swarm. See docs/own-loop.md."""
+"""`swarm.TrainerCallback`: lets a trainer of transformers or TRL join a swarm. See docs/python.md."""
 
 import inspect
 import sys

@@ -1,4 +1,4 @@
-"""`swarm.Optimizer`: lets any PyTorch training loop join a swarm. See docs/own-loop.md."""
+"""`swarm.Optimizer`: lets any PyTorch training loop join a swarm. See docs/python.md."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -40,7 +40,7 @@ class Optimizer(torch.optim.Optimizer):
         run_name: Name of a new run. Default: the class of the model.
         private: Whether a new run admits only invited peers.
         steps_per_round: The fewest steps between two rounds of a new run. Default: 4 to 50, depending on `steps`.
-        method: Name of a new run's method: `local`, or a plug-in (docs/extending.md).
+        method: Name of a new run's method: `local`, or a plug-in (docs/python.md).
         method_options: Keyword arguments of that plug-in.
         codec: Name of the plug-in that encodes a new run's rounds.
         codec_options: Keyword arguments of that plug-in.

@@ -1,6 +1,7 @@
 """Floats of one byte, for outer momentum: a sign, five bits of exponent and two of mantissa.
 
-They are the high byte of an fp16 value, divided by `SCALE`. In memory and in files they stay fp32.
+They are the high byte of an fp16 value, divided by `SCALE`. In memory and in files they stay fp32. With them, a
+newcomer to a long run downloads 40 bits per parameter instead of 64.
 """
 
 import numpy as np

@@ -91,14 +91,15 @@ class AveragingConfig:
 
     mode: str = "local"
     """`local`: each peer makes many inner steps between two rounds. `sync`: gradients are averaged at every step in
-    fp32, exactly as in one process; for small local networks. Any other name is that of a [plug-in](extending.md)"""
+    fp32, exactly as in one process; for small local networks. Any other name is that of a
+    [plug-in](python.md#plug-ins)"""
     tokens_per_round: int = 80_000
     """Tokens that the swarm trains between two rounds of a fragment; with `mode: sync`, in one step. The default suits
     long runs: 20 inner steps of 1,024 tokens at each of four peers. Short runs from random weights learn more with
     shorter rounds, so the demo has 32,000"""
     max_round_s: float = 60.0
     """Seconds after which a round opens even with fewer tokens. A peer that is alone on a CPU
-    [estimates them from its tokens](methods.md#repeating-a-run)"""
+    [estimates them from its tokens](settings.md#repeating-a-run)"""
     bits: int = 4
     """Bits per value that rounds send: 1, 2, 3, 4, 8 or 32. Norms, biases and embeddings have more"""
     outer_learning_rate: float | None = None
@@ -136,24 +137,25 @@ class AveragingConfig:
     """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's
     traffic, and `false` saves it for more rounds"""
     adaptive: bool = False
-    """[Follow the peers that contribute](tuning.md#adaptive-runs): `train` and `tokens_per_round` describe a run of
-    one peer, and learning rates, whitening, rounds and the end of the run are scaled from there"""
+    """[Follow the peers that contribute](settings.md#what-friends-gain): `train` and `tokens_per_round` describe a run
+    of one peer, and learning rates, whitening, rounds and the end of the run are scaled from there"""
     long_run: bool = False
-    """Use the outer step of [long runs](tuning.md#long-runs), whose momentum follows the peers that contribute. New
+    """Use the outer step of [long runs](settings.md#long-runs), whose momentum follows the peers that contribute. New
     long runs on all weights get `true`, together with defaults that suit it"""
     seats: int = 48
-    """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and rotate.
-    For `local` runs"""
+    """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](clubs.md#how-many-friends-help)
+    and rotate. For `local` runs"""
     min_round_s: float = 10.0
     """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
     so slow connections make them rarer"""
     lookahead: bool = False
-    """In a long run, peers [train ahead of the global weights](methods.md#lookahead), and rounds have one bit by
+    """In a long run, peers [train ahead of the global weights](how-it-works.md#long-run), and rounds have one bit by
     default. New long runs get `true`"""
     method_options: dict[str, Any] = field(default_factory=dict, hash=False)
-    """Keyword arguments of a method that is a [plug-in](extending.md)"""
+    """Keyword arguments of a method that is a [plug-in](python.md#plug-ins)"""
     codec: str | None = None
-    """The [plug-in](extending.md) that encodes the values of rounds. Default: `quantized`, in blocks with `bits`"""
+    """The [plug-in](python.md#plug-ins) that encodes the values of rounds. Default: `quantized`, in blocks with
+    `bits`"""
     codec_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of that plug-in"""
 

@@ -128,10 +128,10 @@ class SourceConfig:
 
     format: str = "text"
     """What the rows or files hold: `text`; `p3` (tasks with `inputs` and `targets`); `natural-instructions` (the folder
-    of its repository, or rows with `definition`, `inputs` and `targets`); `cot` (chains of thought: rows with
-    `inputs` and `targets`, or a JSON file of subject and text); `chat` (chats, instructions, or prompts with their
-    completions); `pairs` or `prompts` (for [`dpo` and `grpo`](post-training.md)). Default: found from the columns
-    when the run is started"""
+    of its repository, or rows with `definition`, `inputs` and `targets`); `cot` (chains of thought: rows with `inputs`
+    and `targets`, or a JSON file of subject and text); `chat` (chats, instructions, or prompts with their completions);
+    `pairs` or `prompts` (for [`dpo` and `grpo`](other-jobs.md#preferences-and-rewards)). Default: found from the
+    columns when the run is started"""
     stdlib: bool = False
     """Train on the Python standard library and its documentation; only with `format: text`"""
     files: list[str] = field(default_factory=list)
@@ -175,13 +175,13 @@ class SourceConfig:
     encoding: str = ""
     """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected"""
     documents: bool = False
-    """With `format: chat`: also learn the [plain text among its files](data.md#documents-beside-chats)"""
+    """With `format: chat`: also learn the [plain text among its files](data.md#files)"""
     files_digest: str = ""
     """Identifies the files of a hub data set's conversion to parquet, whose `commit` the hub may delete. Filled in by
     the peer that starts the run"""
     fill_rows: bool = False
-    """For tasks: draw them uniformly, [fill each row](run-config.md#rows-of-tasks) with examples of one task, and
-    learn many of its answers. `shots` then applies only to validation"""
+    """For tasks: draw them uniformly, [fill each row](reference/input-formats.md#rows-of-tasks) with examples of one
+    task, and learn many of its answers. `shots` then applies only to validation"""
     classification_share: float = 0.0
     """With `fill_rows`: share of the rows that are drawn only among the tasks with few different answers"""
     cut_prompts: bool = False

@@ -1,6 +1,6 @@
 """One record for each training objective. Checks, batches, the loss, validation and scores follow from it.
 
-docs/extending.md explains how to add one.
+docs/contributing.md explains how to add one.
 """
 
 from dataclasses import dataclass

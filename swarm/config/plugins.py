@@ -1,4 +1,4 @@
-"""Finds the methods, inner optimizers and codecs that a run can name. All of them are entry points (docs/extending.md).
+"""Finds the methods, inner optimizers and codecs that a run can name. All of them are entry points (docs/python.md).
 
 A run holds only names. Each is looked up among the packages that the user has installed, so nothing from the network
 chooses a module to import.

@@ -68,7 +68,7 @@ class ModelConfig:
     """Records that the weights began random, so that an export claims no chat template or generation settings from the
     tokenizer's folder"""
     new_rows: int = 0
-    """Rows that are [added](run-config.md#growing-a-model) to the pretrained embedding and head. The peer that starts
+    """Rows that are [added](settings.md#pretrained-models) to the pretrained embedding and head. The peer that starts
     the run raises it to what the tokenizer and the objectives need"""
 
 
@@ -83,7 +83,7 @@ class TrainConfig:
     optimizer: str = "adamw"
     """Optimizer of the inner steps: `adamw`, or `muon` for the matrices in the blocks. From random weights `muon`
     needs fewer tokens, but each step takes longer. Fine-tune a model with the optimizer that it was pretrained with.
-    [Other names](extending.md#an-inner-optimizer), such as `sgd`, are those of `torch.optim` or of a plug-in"""
+    [Other names](python.md#an-inner-optimizer), such as `sgd`, are those of `torch.optim` or of a plug-in"""
     learning_rate: float = 1e-3
     """Learning rate after the warm-up. It then falls on a cosine, unless there is a `plateau`"""
     final_learning_rate: float = 0.1
@@ -119,7 +119,7 @@ class TrainConfig:
     """Learning rate of norms and of biases outside the LM head, as a multiple of `learning_rate`"""
     default_rate: float | None = None
     """The `learning_rate` that swarm has chosen, if the user has not. While the two are equal, the run
-    [lowers a rate that harms the model](tuning.md#a-default-rate-that-does-harm)"""
+    [lowers a rate that harms the model](settings.md#a-default-rate-that-does-harm)"""
     optimizer_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Further keyword arguments of an optimizer of `torch.optim` or of a plug-in, such as `{momentum: 0.9}`"""
 
@@ -204,7 +204,7 @@ class RunConfig:
     """Branch, tag or commit of a `tokenizer` on the hub. The peer that starts the run fills in the
     commit, by default the model's if both have the same hub id"""
     loop: LoopConfig | None = None
-    """Marks the run of a [training script](own-loop.md), which has neither `model` nor text. Filled in
+    """Marks the run of a [training script](python.md#your-own-loop), which has neither `model` nor text. Filled in
     by the peer that starts the run"""
     cuts: str = "work"
     """What the fragments of a small frozen base have in equal shares: `work` or `memory`"""
@@ -213,8 +213,8 @@ class RunConfig:
     invitations_have_key: bool = True
     """Whether invitations hold the key of a mailbox. Without it, the run has no mailbox"""
     plugin_digests: dict[str, str] = field(default_factory=dict)
-    """Digests of what the run's [plug-ins](extending.md) compute from fixed inputs. Filled in by the peer that starts
-    the run"""
+    """Digests of what the run's [plug-ins](python.md#plug-ins) compute from fixed inputs. Filled in by the peer that
+    starts the run"""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -458,7 +458,7 @@ def check_plugin_names(run: RunConfig) -> None:
     mode = run.averaging.mode
     train = run.train
     is_method = isinstance(plugins.load("method", mode), AveragingMethod)
-    need(is_method, f"the entry point of the method {mode} must be an AveragingMethod", "see docs/extending.md")
+    need(is_method, f"the entry point of the method {mode} must be an AveragingMethod", "see docs/python.md")
     _check_method(run)
     if train.optimizer_spec.torch_class is None:
         need(not train.optimizer_options, f"train.optimizer {train.optimizer} has no optimizer_options")

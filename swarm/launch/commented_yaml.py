@@ -45,7 +45,7 @@ COMMENTS = {
     "data.text_field": "column that holds the text or the answer",
     "data.prompt_field": "column that holds the prompt",
     "data.held_out_percent": "never trained on, to measure the model; unless there are eval_files",
-    "phases": "what is learnt; see docs/post-training.md for dpo and grpo",
+    "phases": "what is learnt; see docs/other-jobs.md for dpo and grpo",
     "train.sequence_length": "tokens that the model sees at once; more needs more memory",
     "train.batch_sequences": "sequences in one step of one peer",
     "train.learning_rate": "if the loss jumps, a third of it; if it hardly falls, three times",

@@ -1,4 +1,9 @@
-"""The phases of a peer in a run. docs/internals.md has a diagram."""
+"""The phases of a peer in a run. Only the participant changes its phase, and an error leads to CLOSED from any phase.
+
+A peer that trains goes from JOINING through ACTIVE and LEAVING to STOPPED. If the run goes on, it is then CLOSED. If
+the run is complete, it goes to AGREEING, and to SERVING if it stays or waits for the owner. A peer that has a stored
+result, or joins a complete run, goes straight to AGREEING.
+"""
 
 from enum import IntEnum, auto
 

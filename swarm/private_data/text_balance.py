@@ -1,4 +1,4 @@
-"""A peer's part in a run that balances its members' texts (averaging/texts/): it follows the state of each text, keeps
+"""A peer's part in a run that balances its members' texts: it follows the state of each text, keeps
 pace with the other peers, and decides how long to wait for them."""
 
 import asyncio

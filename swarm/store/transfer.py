@@ -1,7 +1,7 @@
 """Moves numbered chunks from any number of sources, and makes further attempts for as long as they advance.
 
 An attempt asks all its sources at once, and ends when all of them fail at the same time. The next attempt may have
-other sources, and moves only what is missing. pull.py downloads with it, and mailbox.py also uploads.
+other sources, and moves only what is missing. pull.py downloads with it, and the mailbox also uploads.
 """
 
 import asyncio

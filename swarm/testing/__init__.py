@@ -1,1 +1,1 @@
-"""The stand-in GPU, on which the code for GPUs runs without one (docs/gpus.md)."""
+"""The stand-in GPU, on which the code for GPUs runs without one (docs/contributing.md)."""

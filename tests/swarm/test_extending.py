@@ -1,7 +1,6 @@
-"""The recipes of docs/extending.md, applied to a copy of the package."""
+"""The recipes of docs/contributing.md, applied to a copy of the package."""
 
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +13,7 @@ import yaml
 from swarm.config.objectives import OBJECTIVE_SPECS
 from swarm.launch.settings import choose_rate
 from swarm.model.objectives import training_loss
+from tests.manual import code_blocks
 from tests.unit.post_training.support import save_model, write_rows
 
 ROOT = Path(__file__).parents[2]
@@ -22,8 +22,7 @@ pytestmark = pytest.mark.usefixtures("warm_python")
 
 
 def recipe(heading):
-    section = (ROOT / "docs/extending.md").read_text().partition(f"### {heading}\n")[2].partition("\n##")[0]
-    return re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+    return code_blocks("contributing.md", f"### {heading}", "python")
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The commands of docs/pretraining.md run as written, with Python's reference manual for the novels."""
+"""The pretraining of docs/other-jobs.md runs as written, with Python's reference manual for the novels."""
 
 import json
 import re
@@ -11,10 +11,10 @@ from transformers import AutoTokenizer
 from swarm.cli import command_module
 from swarm.cli.start import start_config
 from swarm.launch.preview import preview_run
+from tests.manual import shell_commands
 from tests.swarm.test_getting_started import ROOT, WAIT_S, Shell
 
-PAGE = (ROOT / "docs" / "pretraining.md").read_text()
-COMMANDS = "".join(re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)).splitlines()
+COMMANDS = shell_commands("other-jobs.md", "## Pretraining")
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
 
 

@@ -1,4 +1,4 @@
-"""The commands of docs/gpt-jt.md run with a tiny model, a small hub and a shorter length."""
+"""The recipe's commands in docs/other-jobs.md run with a tiny model, a small hub and a shorter length."""
 
 import json
 import re
@@ -11,14 +11,14 @@ import pytest
 from swarm.cli import command_module
 from swarm.evaluation.offline.raft_benchmark import TASKS as TASKS_OF_RAFT
 from tests.hub_support import small_hub
-from tests.swarm.test_getting_started import ROOT, WAIT_S, Shell
+from tests.manual import shell_commands
+from tests.swarm.test_getting_started import WAIT_S, Shell
 from tests.unit.data.raft_support import made_up, write_csv
 from tests.unit.inference.support import TEXT
 from tests.unit.launch.test_model_growth import save_base
 from tests.unit.post_training.support import write_rows
 
-PAGE = (ROOT / "docs" / "gpt-jt.md").read_text()
-CHECK, START, EXPORT, CHAT = "".join(re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)).splitlines()
+CHECK, START, EXPORT, CHAT = shell_commands("other-jobs.md", "## GPT-JT's recipe")
 TASKS = [{"inputs": f"Is {number} even?", "targets": "no" if number % 2 else "yes"} for number in range(300)]
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
 

@@ -1,4 +1,4 @@
-"""Chooses between two histories of a fragment, in one pure function. docs/protocol.md lists its rules.
+"""Chooses between two histories of a fragment, in one pure function. docs/reference/protocol.md lists its rules.
 
 `Voters.view_of` (commits/voters.py) describes what a peer sees, `choose` decides, and follow.py acts on the decision.
 """

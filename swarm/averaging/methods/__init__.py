@@ -1,4 +1,4 @@
-"""The training methods, one per file. base.py has their interface, and docs/methods.md their equations."""
+"""The training methods, one per file. base.py has their interface, and docs/how-it-works.md their equations."""
 
 import functools
 import pkgutil

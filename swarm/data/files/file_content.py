@@ -1,4 +1,7 @@
-"""Opens files: decompresses them, and decodes text by its byte-order mark. docs/data.md lists the limits."""
+"""Opens files: decompresses them, and decodes text by its byte-order mark.
+
+docs/reference/input-formats.md lists the limits.
+"""
 
 import codecs
 import io

@@ -172,10 +172,10 @@ def _gpu_problem(name: str) -> tuple[str, str]:
     """Tries the GPU `name`. Returns why torch cannot use it and what to do, or ("", "") if it works."""
     kind, _, number = name.partition(":")
     if kind != _accelerator():
-        do = "use --device auto, or install the build of torch for this GPU (docs/gpus.md)"
+        do = "use --device auto, or install the build of torch for this GPU (docs/hardware.md)"
         problem = f"torch {torch.__version__} was built without {BUILD_NAMES.get(kind, kind)}"
         card = _nvidia_card() if kind == "cuda" else ""
-        return f"{card} is not used: {problem}. See docs/gpus.md" if card else problem, do
+        return f"{card} is not used: {problem}. See docs/hardware.md" if card else problem, do
     with warnings.catch_warnings(record=True) as caught:  # torch gives its reason, such as an old driver, only here
         warnings.simplefilter("always")
         is_available = torch.accelerator.is_available()
@@ -184,7 +184,7 @@ def _gpu_problem(name: str) -> tuple[str, str]:
         do = "use --device auto, or check the driver" + (" with nvidia-smi" if build == "CUDA" else "")
         if build == "CUDA" and (card := _nvidia_card()):
             reason = str(caught[0].message).split(". ")[0] if caught else "it finds no CUDA device"
-            return f"{card} is not used by torch for CUDA {torch.version.cuda}: {reason}. See docs/gpus.md", do
+            return f"{card} is not used by torch for CUDA {torch.version.cuda}: {reason}. See docs/hardware.md", do
         return f"torch finds no {build} device", do
     count = torch.accelerator.device_count()
     index = int(number or 0)

@@ -198,11 +198,11 @@ def who_can_join(maddrs: Sequence[str]) -> str:
     if local and is_behind_wsl_nat() and local <= {str(ip) for name, ip in interface_addresses() if name == "eth0"}:
         return (
             "This works only on this machine, because WSL2 has a network of its own. Turn on mirrored networking and "
-            "add its firewall rule (docs/networking.md), or use a relay: swarm invite --relay public."
+            "add its firewall rule (docs/hardware.md), or use a relay: swarm invite --relay public."
         )
     if local:
         return (
             "This works only in your own network or VPN. For friends elsewhere, use swarm invite NAME --relay public, "
-            "or see docs/networking.md for --open-port and --rendezvous."
+            "or see docs/clubs.md for --open-port and --rendezvous."
         )
     return "This works only on this machine: it listens on no network interface."

@@ -41,7 +41,7 @@ def check_plugins(run: RunConfig) -> None:
             raise PluginError(
                 f"the {kind} {plugin_names(run)[kind]} gives other bits here than at the peer that started the run",
                 why="its package has another version, or its results depend on the machine or on chance",
-                do="install the version that the run's owner has. docs/extending.md has the rules for plug-ins",
+                do="install the version that the run's owner has. docs/python.md has the rules for plug-ins",
             )
 
 

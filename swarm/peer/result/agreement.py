@@ -1,4 +1,4 @@
-"""The rules by which complete peers reach the same result (R2 to R6 in docs/protocol.md), without any I/O."""
+"""The rules by which complete peers reach the same result (R2 to R6 in docs/reference/protocol.md), without any I/O."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence

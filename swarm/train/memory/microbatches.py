@@ -39,7 +39,8 @@ def sends_steps(run: RunConfig) -> bool:
 def steps_ahead(run: RunConfig) -> int:
     """The steps that an origin may begin while an earlier one is unfinished; 0 if the pipeline drains after each.
 
-    Only supervised fine-tunes of adapters are known to keep their score, and only with one (docs/benchmarks.md)."""
+    Only supervised fine-tunes of adapters are known to keep their score, and only with one
+    (`scripts/bench.py late-gradients`)."""
     is_measured = run.averaging.method is FINE_TUNE and run.objective.is_supervised and run.model.lora is not None
     return int(is_measured and run.train.steps >= FEWEST_OVERLAPPED_STEPS)
 

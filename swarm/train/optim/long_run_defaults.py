@@ -48,7 +48,7 @@ def lacks_rate(file: Path) -> bool:
 
 def describe_filled(as_written: RunConfig, filled: RunConfig) -> Iterator[str]:
     """Notes with the settings that `with_file_defaults` has filled in, and the way to prevent that."""
-    yield "keys that the file leaves out have the defaults of a long run (docs/tuning.md)"
+    yield "keys that the file leaves out have the defaults of a long run (docs/settings.md)"
     for section in ("train", "averaging"):
         before = vars(getattr(as_written, section))
         after = vars(getattr(filled, section))

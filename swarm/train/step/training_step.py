@@ -5,6 +5,9 @@ its gradient is complete. That is exact, because each fragment is clipped by its
 is a single span, which makes this the usual step with gradient accumulation. In a larger model each layer is a span
 (spans.py), so only one fragment has a gradient, and the weights cross to the device twice per step however many
 microbatches it has. The order is that of GreedySnake (https://arxiv.org/abs/2512.17570).
+
+A gradient that is not finite ends the step, although the fragments of later spans may already have been updated. If
+memory runs out or float16 overflows, the step is repeated for the remaining ones.
 """
 
 from collections.abc import Callable, Collection, Sequence

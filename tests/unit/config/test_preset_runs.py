@@ -19,6 +19,7 @@ from swarm.errors import HomeError
 from swarm.model.architecture import architecture
 from swarm.model.fragments import cut
 from swarm.model.skeleton import build_skeleton
+from tests.manual import code_blocks
 
 RUNS = sorted((Path(__file__).parents[3] / "peers" / "runs").glob("*.yaml"))
 BYTES = byte_tokenizer()
@@ -84,8 +85,8 @@ def test_the_recipe_s_rates_make_up_for_the_fewer_steps_of_32_peers(recipe):
 
 def test_the_manual_has_the_published_settings(recipe, tmp_path):
     preset = next(path for path in RUNS if path.stem == "gpt-jt")
-    sections = (preset.parents[2] / "docs/gpt-jt.md").read_text().split("```yaml")[1].split("```")[0]
-    (tmp_path / "run.yaml").write_text(preset.read_text().split("\ntrain:")[0] + sections)
+    [sections] = code_blocks("other-jobs.md", "### GPT-JT's own job", "yaml")
+    (tmp_path / "run.yaml").write_text(preset.read_text().split("\ntrain:")[0] + "\n" + sections)
     run = load_run(tmp_path / "run.yaml")
     assert (run.averaging.tokens_per_round, run.averaging.outer_momentum) == (50 * 64 * 2048, 0)
     assert (run.train.warmup_tokens, run.train.final_learning_rate) == (100 * 64 * 2048, 1)

@@ -1,4 +1,4 @@
-"""The choice of history: one example of each rule in docs/protocol.md, and all small cases."""
+"""The choice of history: one example of each rule in docs/reference/protocol.md, and all small cases."""
 
 import itertools
 import re
@@ -88,7 +88,7 @@ def test_each_rule_decides_its_case(rule, switches, seen):
 
 
 def test_every_rule_has_an_example_and_is_documented():
-    page = (Path(__file__).parents[4] / "docs" / "protocol.md").read_text()
+    page = (Path(__file__).parents[4] / "docs" / "reference" / "protocol.md").read_text()
     assert re.findall(r"^\| (F\d+) ", page, re.MULTILINE) == [rule.name for rule in Rule]
     assert {rule for rule, _, _ in EXAMPLES} == set(Rule)
 
