@@ -10,8 +10,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated
 
 from pydantic import Field
@@ -35,14 +34,13 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.frames import parse_json
-from swarm.network.wire.records import Digest, Strict, parse
+from swarm.network.wire.records import Strict, parse
 from swarm.peer.data.own_text import has_private_scores, shares_scores
 from swarm.peer.invitations.access_file import load_access
 from swarm.peer.participant_views import StateHolder
 from swarm.store.garbage import RunObjects, open_objects
 from swarm.store.model_bundle import (
     CHECKPOINT,
-    MAX_BUNDLE_BYTES,
     DamagedCheckpoint,
     export_command,
     in_group,
@@ -50,20 +48,19 @@ from swarm.store.model_bundle import (
     pack,
     wants_model,
 )
-from swarm.store.model_offer import SnapshotFileName, StateProgress
+from swarm.store.model_offer import StateProgress
 from swarm.store.models import Wanted, newest_model, stored_progress
 from swarm.store.objects import DELIVERY
-from swarm.store.pull import CALL_S, Incoming, join_files, pull_bundle, pull_bytes, pull_file, split_files
+from swarm.store.peer_bundle import MAX_OFFER_BYTES, BundleOffer, PeerBundleSource
+from swarm.store.pull import CALL_S, join_files, pull_bundle, split_files
 from swarm.store.references import Files, describe
 from swarm.store.server import Header, ObjectSource
-from swarm.store.transfer import Patience
 from swarm.units import printable
 
 PACKING_S = 86_400.0
 """The wait for a member's checkpoint ends much sooner if that stands still"""
 DELIVERY_POLL_S = 1.0
 ASK_AGAIN_S = 600.0
-MAX_OFFER_BYTES = 4 * 2**20
 
 log = logging.getLogger(__name__)
 
@@ -75,12 +72,9 @@ class _DeliveryRequest(Strict):
     """The owner needs nothing more of the last offer"""
 
 
-class _DeliveryOffer(Strict):
+class _DeliveryOffer(BundleOffer):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     """The member's own"""
-    progress: StateProgress
-    bundle: Digest
-    sizes: dict[SnapshotFileName, Annotated[int, Field(ge=0, lt=2**53)]]
 
 
 class DeliveryObjectSource(ObjectSource):
@@ -185,11 +179,7 @@ async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, s
 
 
 class _Delivery:
-    """The owner's side, and a `ModelBundleSource`. Its methods return the description of a model that was installed, or
-    an empty string."""
-
-    holder = "from-member"
-    activity = "receiving a friend's model"
+    """The owner's side. Its methods return the description of a model that was installed, or an empty string."""
 
     def __init__(self, endpoint: Endpoint, member: str, ticket: str, run: RunConfig, store: RunStore) -> None:
         self._endpoint = endpoint
@@ -197,7 +187,8 @@ class _Delivery:
         self._which = {"kind": DELIVERY, "ticket": ticket}
         self._run = run
         self._store = store
-        self.sizes: Mapping[str, int] = {}
+        activity = "receiving a friend's model"
+        self._source = PeerBundleSource(endpoint, member, self._which, holder="from-member", activity=activity)
 
     async def finish_earlier(self) -> str:
         """A member that trains has another model at each request, so an interrupted delivery is completed first."""
@@ -206,7 +197,7 @@ class _Delivery:
             offer = parse(_DeliveryOffer, parse_json(bundle.pop(self._member)))
             if await self._is_wanted(offer):
                 return await self._receive(offer, bundle)
-            await asyncio.to_thread(RunObjects(self._store).release, self.holder)
+            await asyncio.to_thread(RunObjects(self._store).release, self._source.holder)
             self._store.offer.delete()
         return ""
 
@@ -214,15 +205,9 @@ class _Delivery:
         answer = await self._ask_for_offer()
         if not answer or not await self._is_wanted(offer := parse(_DeliveryOffer, parse_json(answer))):
             return ""
-        content = await pull_bytes(
-            self._endpoint, self._member, self._which | {"digest": offer.bundle}, MAX_BUNDLE_BYTES
-        )
-        bundle = {name: file for name, file in split_files(content).items() if "/" in name}
+        bundle = await self._source.read_bundle(offer)
         await asyncio.to_thread(self._store.offer.write, join_files(bundle | {self._member: answer}))
         return await self._receive(offer, bundle)
-
-    async def pull(self, file: Incoming, patience: Patience) -> None:
-        await patience.repeat(partial(pull_file, self._endpoint, self._member, self._which, file, patience))
 
     async def _ask_for_offer(self) -> bytes:
         """The member first writes a checkpoint."""
@@ -247,8 +232,8 @@ class _Delivery:
     async def _receive(self, offer: _DeliveryOffer, bundle: Files) -> str:
         run = self._run
         store = self._store
-        self.sizes = offer.sizes
-        adopted = await pull_bundle(store, run, bundle, self, with_scores=not has_private_scores(run, store))
+        self._source.sizes = offer.sizes
+        adopted = await pull_bundle(store, run, bundle, self._source, with_scores=not has_private_scores(run, store))
         store.offer.delete()
         kept = f". Your previous one is kept: {export_command(adopted.kept)}" if adopted.kept else ""
         return f"the model of {run.run_id} after {offer.progress.tokens:,} tokens{kept}"
