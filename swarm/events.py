@@ -301,6 +301,8 @@ class Failed(Event):
 
 
 FORGETTING_TOPIC = "forgetting"
+TURNS = "turns"
+"""The name of the `Check` that says who has the newest model, and who trains next"""
 TOLD_TO_STOP = "told to stop"
 """`Left.reason` after Ctrl+C or `swarm stop`"""
 Listener = Callable[[Event], None]

@@ -8,6 +8,7 @@ and it serves nothing.
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
 import random
 import secrets
 import tempfile
@@ -18,12 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from swarm.averaging.catch_up.ask_credit import SwarmCredit
-from swarm.averaging.catch_up.download import StateGone, StateShape, download
-from swarm.averaging.catch_up.tips import ASK_S, choose_tip, peers_with_tip
 from swarm.averaging.state.credit import Credit
-from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.saved_states import SavedStates
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
 from swarm.home.address_key import key_in, without_key
@@ -43,6 +39,11 @@ from swarm.peer.invitations.access_file import prepare_guest
 from swarm.peer.reports.layer_exchange import ask_blocks
 from swarm.peer.reports.stage_map import Blocks
 from swarm.store.transfer import OnProgress, Patience
+lazy from swarm.averaging.catch_up.ask_credit import SwarmCredit
+lazy from swarm.averaging.catch_up.download import StateGone, StateShape, download
+lazy from swarm.averaging.catch_up.tips import ASK_S, choose_tip, peers_with_tip
+lazy from swarm.averaging.state.global_state import GlobalState
+lazy from swarm.averaging.state.saved_states import SavedStates
 
 FORGET_S = 60.0
 """a peer that has been silent for longer is not shown"""
@@ -136,7 +137,7 @@ class Observer:
     # -- who is there -----------------------------------------------------------------------------------------------
 
     def ask_everybody(self, *, at_least: int = 1, wait_s: float = 8.0) -> None:
-        """Query all known peers. Returns when all have answered and `at_least` of them are alive, or
+        """Query all known peers. Returns when all have answered and `at_least` of them are online, or
         after `wait_s`. From then on peers send their status with each heartbeat."""
         self._network.run(self._ask_everybody(at_least, wait_s))
 
@@ -183,6 +184,11 @@ class Observer:
         is_large = count is not None and count.peers > MAX_NEIGHBORS
         self._recount_at = time.monotonic() + (RECOUNT_LARGE_S if is_large else RECOUNT_S)
 
+    @functools.cached_property
+    def _credit(self) -> SwarmCredit:
+        """It needs torch, which the notice of a pause must not load."""
+        return SwarmCredit(self._network.endpoint, self._network.directory, self.run.fragments)
+
     def credit(self) -> Credit:
         """Tokens trained by each contributor, as reported by the holders. Refreshed every half minute."""
         self._network.run(self._credit.refresh({}))
@@ -222,7 +228,6 @@ class Observer:
         me = Status(run_id=run.run_id, name="observer", role="observer")
         network.start_directory(run_id=run.run_id, my_status=lambda: me)
         network.directory.subscribe(on_status=self._on_status)
-        self._credit = SwarmCredit(network.endpoint, network.directory, run.fragments)
         self._meet_initial()
         return run
 
@@ -244,7 +249,7 @@ class Observer:
             if new:
                 asked |= new
                 await self._ask(new, deadline - loop.time())
-            elif len(directory.alive()) >= at_least:
+            elif len(directory.online()) >= at_least:
                 return
             else:
                 await asyncio.sleep(0.2)

@@ -7,25 +7,28 @@ one leaves with an empty company, however they were stopped, and only that one t
 Any other is *returning* until it has met a peer that trains. Two returning peers may both lack what a third has trained
 since, so they go on only once all peers in their companies, and in the companies of those, are online. This follows
 "Determining the last process to fail" (Skeen, 1985).
+
+takeover.py changes the companies of peers outside their hours. They have no torch, so this module imports it lazily.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from swarm.averaging.averager import Averager
-from swarm.averaging.commits.voters import ASLEEP_S
-from swarm.averaging.decisions import staleness
-from swarm.averaging.decisions.staleness import Position
 from swarm.averaging.gate import Reason
-from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.credit import OTHERS
-from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import is_owner
+from swarm.config import RunConfig
 from swarm.network.access.membership import Membership
 from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import MAX_COMPANY, Status
 from swarm.units import format_names
+lazy from swarm.averaging.averager import Averager
+lazy from swarm.averaging.commits.voters import ASLEEP_S
+lazy from swarm.averaging.decisions import staleness
+lazy from swarm.averaging.decisions.staleness import Position
+lazy from swarm.averaging.state.contributor_history import recent_contributors
+lazy from swarm.averaging.state.global_state import GlobalState
 
 GONE_S = 0.5
 """A peer counts as gone after this long. If this peer's own daemon has ended, that is known by then"""
@@ -155,7 +158,7 @@ class LastActivePeers:
     def _keep(self, kept: Names) -> None:
         """Make the company these peers and the live trainers, also those that are still joining."""
         statuses = self._context.directory.alive()
-        present = [peer_id for peer_id, status in statuses.items() if _is_trainer(status) and not status.leaving]
+        present = [peer_id for peer_id, status in statuses.items() if is_trainer(status) and not status.leaving]
         present.sort(key=lambda peer_id: (not _trains(statuses[peer_id]), peer_id not in kept))
         names = {peer_id: statuses[peer_id].name for peer_id in present[:MAX_COMPANY]}
         others = [(peer_id, name) for peer_id, name in kept.items() if peer_id not in names]
@@ -196,14 +199,11 @@ class LastActivePeers:
         return staleness.is_stale(self._context.run, Position.of(state), Position(tip.version, tip.tokens))
 
     def _presumed_peers(self) -> Names:
-        """For a newcomer, and wherever it is unknown who left last: the owner goes on, or else who began the run."""
-        access = self._context.run.access
-        first = access.owner if access is not None else next(iter(self._context.trusted), None)
-        if first is None or first == self._me:
+        first = first_peer(self._context.run, self._context.trusted, me=self._me)
+        if not first:
             return {}
         holders = {peer_id: one.name for peer_id, one in self._context.directory.alive().items() if one.held()}
-        names = {first: THE_OWNER if access is not None else "the peer that began the run"} | holders
-        return dict(list(names.items())[:MAX_COMPANY])
+        return dict(list((first | holders).items())[:MAX_COMPANY])
 
     def _add_contributors(self) -> None:
         """Add the contributors in place of a lost record. Catching up with another returning peer can show further
@@ -220,9 +220,9 @@ class LastActivePeers:
 
     def _poll_return(self, statuses: Mapping[str, Status]) -> None:
         self._add_contributors()
-        needed = self._needed_peers(statuses)
+        needed = needed_peers(self.peers, statuses, me=self._me, is_removed=self._membership.is_removed)
         absent = {peer_id: name for peer_id, name in needed.items() if peer_id not in statuses}
-        trainers = {peer_id: status for peer_id, status in statuses.items() if _is_trainer(status)}
+        trainers = {peer_id: status for peer_id, status in statuses.items() if is_trainer(status)}
         unready = [
             status.name
             for peer_id, status in trainers.items()
@@ -270,17 +270,6 @@ class LastActivePeers:
             if self._is_behind(state, status)
         }
 
-    def _needed_peers(self, statuses: Mapping[str, Status]) -> Names:
-        """This peer's company, and the companies of the returning peers in it."""
-        needed: Names = {}
-        queue = list(self.peers.items())
-        for peer_id, name in queue:
-            if peer_id not in needed and peer_id != self._me and not self._membership.is_removed(peer_id):
-                needed[peer_id] = name
-                if peer_id in statuses and statuses[peer_id].is_returning:
-                    queue += statuses[peer_id].company.items()
-        return needed
-
     def _has_met_trainer(self, statuses: Mapping[str, Status]) -> bool:
         """Whether this peer has caught up with one that need not wait. If that one has left, it must know of this one,
         or it would also train alone at its next start."""
@@ -301,6 +290,28 @@ class LastActivePeers:
         self._context.gate.hold_if(bool(awaited), Reason.RETURNING, f"for {awaited}, who may have a newer model")
 
 
+def first_peer(run: RunConfig, trusted: Iterable[str], *, me: str) -> Names:
+    """The company of a newcomer, and wherever it is unknown who left last: the owner, or else who began the run."""
+    first = run.access.owner if run.access is not None else next(iter(trusted), None)
+    if first is None or first == me:
+        return {}
+    return {first: THE_OWNER if run.access is not None else "the peer that began the run"}
+
+
+def needed_peers(
+    company: Names, statuses: Mapping[str, Status], *, me: str, is_removed: Callable[[str], bool]
+) -> Names:
+    """A peer's company, and the companies of the returning peers in it."""
+    needed: Names = {}
+    queue = list(company.items())
+    for peer_id, name in queue:
+        if peer_id not in needed and peer_id != me and not is_removed(peer_id):
+            needed[peer_id] = name
+            if peer_id in statuses and statuses[peer_id].is_returning:
+                queue += statuses[peer_id].company.items()
+    return needed
+
+
 def _is_copied(state: GlobalState, statuses: Mapping[str, Status]) -> bool:
     """Whether this state is as far as the newest spare copy, and that copy has what its holder left with."""
     copies = [copy.tokens for status in statuses.values() if (copy := status.spare(state.fragment)) is not None]
@@ -308,7 +319,7 @@ def _is_copied(state: GlobalState, statuses: Mapping[str, Status]) -> bool:
     return max(copies, default=None) == state.tokens and not any(one.is_ahead for one in vacancies)
 
 
-def _is_trainer(status: Status) -> bool:
+def is_trainer(status: Status) -> bool:
     return status.role == "trainer" and not status.collects
 
 

@@ -10,10 +10,12 @@ import argparse
 from collections.abc import Sequence
 
 from swarm.cli.pause import OTHERS_WAIT
+from swarm.config import PeerConfig
 from swarm.home.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.peer.options.peer_options import LIMITS_HELP
 from swarm.units import format_bytes
+lazy from swarm.private_data.hours_check import hours_note
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -27,6 +29,8 @@ def run(options: argparse.Namespace) -> int:
     for key, value in status["limits"].items():
         shown = f"{format_bytes(value)}/s" if key == "max_upload" and value else value or "off"
         print(f"--{key.replace('_', '-'):<17}{shown}")
+    if "hours" in changes and (note := hours_note(PeerConfig(home=str(options.home), hours=status["limits"]["hours"]))):
+        print_stderr(f"warning: {note}")
     if status["pause"]:
         print(f"paused {status['pause']}")
         if status.get("text_is_needed"):

@@ -26,6 +26,7 @@ lazy from swarm.config import RunConfig
 lazy from swarm.network.access.membership import Membership
 lazy from swarm.network.wire.keys import Keypair, friendly_name
 lazy from swarm.observer import Observer, Seen
+lazy from swarm.peer.hours.stored_peer import fetch_if_further
 lazy from swarm.peer.invitations.access_file import load_access, save_access
 lazy from swarm.peer.reports.contributor_book import read_names
 lazy from swarm.peer.result.delivery import fetch_further_state
@@ -71,7 +72,7 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
             members.remove(keypair, key, keep)
             print(f"{key} is removed, but no peer of the run answers now: your peer notifies them when it runs")
         else:
-            if config.is_private and not survey.is_running:
+            if config.is_private and (not survey.is_running or keypair.peer_id in observer.network.directory.resting()):
                 _fetch_last_copy(observer, key, home)
             told = observer.network.run(observer.network.notices.remove(keypair, key, keep))
             print(f"{key} is removed; notified {told} peer{'' if told == 1 else 's'}, which will notify the others")
@@ -84,16 +85,21 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
 
 
 def _fetch_last_copy(observer: Observer, member: str, home: Home) -> None:
-    """Get the model from a member that trains alone, since its work is out of reach once it is removed."""
+    """Get the model from a member that alone has it, since its work is out of reach once it is removed."""
     network = observer.network
     store = home.run_store(observer.run.run_id)
-    if [peer_id for peer_id, status in network.directory.alive().items() if status.held()] == [member]:
+    holders = [peer_id for peer_id, status in network.directory.alive().items() if status.held()]
+    if holders == [member]:
         fetch = fetch_further_state(network.endpoint, member, observer.run, store, ticket=network.membership.ticket)
-        try:
-            if model := network.run(fetch):
-                print(runnable(f"Received {model}. To discard that work: swarm run rollback"), file=sys.stderr)
-        except SwarmError as error:
-            print(f"warning: only that peer has its newest work: {error.summary}", file=sys.stderr)
+    elif not holders and member in network.directory.resting():
+        fetch = fetch_if_further(network, member, observer.run, store)
+    else:
+        return
+    try:
+        if model := network.run(fetch):
+            print(runnable(f"Received {model}. To discard that work: swarm run rollback"), file=sys.stderr)
+    except SwarmError as error:
+        print(f"warning: only that peer has its newest work: {error.summary}", file=sys.stderr)
 
 
 def check_owner(config: RunConfig, peer_id: str) -> None:

@@ -28,6 +28,7 @@ from swarm.peer.supervision.restart import resume_config
 from swarm.peer.supervision.service_files import passed_variables, service_notes, service_of
 from swarm.ui.log_file import LOG_FILE
 lazy from swarm.groups.following import check_follow_options, load_following
+lazy from swarm.private_data.hours_check import hours_note
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -68,7 +69,7 @@ def run(options: argparse.Namespace) -> int:
             f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}"
         )
     )
-    for note in service_notes(sys.platform):
+    for note in filter(None, [*service_notes(sys.platform), hours_note(config)]):
         print(textwrap.fill(runnable(note), 79, break_on_hyphens=False, break_long_words=False))
     return 0
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 DAY_MINUTES = 24 * 60
+MAX_SENT_SPANS = 24
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,9 @@ class Hours:
     def next_begin(self, minute: int) -> int:
         """The next start of a span, in minutes after midnight. `minute`: the current time, outside of all spans."""
         return min((begin for begin, _ in self.spans), key=lambda begin: (begin - minute) % DAY_MINUTES)
+
+    def overlaps(self, other: Hours) -> bool:
+        return any(begin in other for begin, _ in self.spans) or any(begin in self for begin, _ in other.spans)
 
     def first_moment(self, moment: float) -> float:
         """The first time from `moment` on that is within the hours. Both are in seconds since 1970."""
@@ -45,6 +49,16 @@ def parse_hours(text: str) -> Hours:
             raise ValueError(f"{part.strip()!r} has the same start and end")
         spans.append((begin % DAY_MINUTES, end or DAY_MINUTES))
     return Hours(tuple(spans))
+
+
+def hours_in_utc(text: str | None) -> str:
+    """This value of `--hours` as other peers are told. It is empty without hours, and for very many spans."""
+    spans = parse_hours(text).spans if text else ()
+    offset = time.localtime().tm_gmtoff // 60
+    shifted = [(format_minute(begin - offset), format_minute(end - offset)) for begin, end in spans]
+    if len(spans) > MAX_SENT_SPANS or any(begin == end for begin, end in shifted):  # The latter is a whole day.
+        return ""
+    return ",".join(f"{begin}-{end}" for begin, end in shifted)
 
 
 def minute_of_day() -> int:

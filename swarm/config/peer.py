@@ -146,6 +146,8 @@ class PeerConfig:
     """leave cleanly once the swarm has trained N tokens (such as 20M)"""
     hours: str | None = option(None, LIMITS, _HOURS)
     """hours in which to train, such as 22:00-07:00; the peer pauses otherwise"""
+    outside_hours: str = option("serve", LIMITS, choice("ACTION", "serve", "offline"))
+    """outside --hours: serve the model to friends who train next, or be offline"""
     restart: bool = option(False, RUN)
     """restart the peer automatically after a crash"""
     ui: str = option("auto", OUTPUT, choice("KIND", "auto", "plain", "live", "json"))

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from swarm.averaging.state.outer_step import num_buffers
 from swarm.averaging.traffic import DAY_S, daily_round_bytes
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.consent import NeedsConsent
@@ -38,6 +39,7 @@ from swarm.host.program import runnable
 from swarm.launch.base_rounding import is_rounded, with_needed_correction, with_training_kept
 from swarm.launch.chosen_text import choose_data
 from swarm.launch.from_model import find_run_file, run_from_model
+from swarm.launch.handover_forecast import describe_handover
 from swarm.launch.model_details import previewed_folder, previewed_run
 from swarm.launch.model_growth import with_grown_model
 from swarm.launch.post_training import format_groups, format_pairs
@@ -51,10 +53,12 @@ from swarm.model.skeleton import build_skeleton
 from swarm.peer.data.long_rows import describe_cut, longest_example, plan_long_rows
 from swarm.peer.data.text_consent import starter_text_needs
 from swarm.peer.data.training_text import vocabulary_of
+from swarm.peer.hours.callback import STAGE_WARNING
 from swarm.peer.post_training import describe_objective, find_reward
 from swarm.plan.friends import describe_gain, home_line
 from swarm.plan.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
 from swarm.plan.needs import Costs, MachineMemory, costs_of, fewest_machines, usual_rounds_per_day
+from swarm.store.state_file import file_bytes
 from swarm.train.checks.device_check import check_for_forecast
 from swarm.train.checks.precision_check import PrecisionCheck
 from swarm.train.memory.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
@@ -291,6 +295,17 @@ def _needs(run: RunConfig, config: PeerConfig, files: LocalFiles, sample: Batch,
         yield from _larger_friends(run)
     yield from _disk(run, plan, costs, config, speed=speed, upload=upload)
     yield from _traffic(run, costs, stages=max(1, len(plans)), speed=speed, upload=upload)
+    if config.hours is not None and plan is not None:
+        yield from _handover(plan, costs, config.hours, upload=min(upload, config.max_upload or upload))
+
+
+def _handover(plan: HoldingPlan, costs: Costs, hours: str, *, upload: int) -> list[str]:
+    run = plan.planner.run
+    if plan.fragment_span != (0, run.fragments):
+        return _item("warning", STAGE_WARNING)
+    model_bytes = sum(file_bytes(numel, num_buffers(run)) for numel in costs.round_values)
+    text, warning = describe_handover(hours, model_bytes, upload)
+    return _item("hours", text) + _item("warning", warning)
 
 
 def _disk(

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from swarm.network.network import Network
     from swarm.peer.data.peer_text import PeerText
     from swarm.peer.data.text_source import TextSource
+    from swarm.peer.hours.resting import RestingPeer
     from swarm.peer.join.remote import OwnerRemote, Remote
     from swarm.peer.model_participant import Participant
     from swarm.peer.participant import BaseParticipant
@@ -57,7 +58,7 @@ class PeerCallback:
 
     A hook may raise SwarmError, which ends the peer. If the other peers leave during a join, the hooks from
     `prepare_run` to `on_restore` are called again with a new participant, after `close`. A training script
-    (`api/loop/`) has no text and no model of ours, and calls only `open_remote` and `on_run_known`.
+    (`api/loop/`) has no text and no model of ours, and calls only `open_remote`, `on_run_known` and `on_meet`.
     """
 
     modules: Sequence[str] = ()
@@ -66,10 +67,13 @@ class PeerCallback:
     # -- Before the peer joins. These hooks must not load torch for every peer. ---------------------------------------
 
     def on_launch(self, config: PeerConfig) -> None:
-        """A command has passed its checks, and is about to start a peer."""
+        """A command has passed its checks, and is about to start a peer, or with `--check` to preview a run."""
 
     def on_pause(self, home: Home, run_id: str | None, until: float) -> None:
         """The peer waits for the end of a pause, at the Unix time `until`. This is called several times a second."""
+
+    def on_rest(self, resting: RestingPeer) -> None:
+        """The peer is outside its hours, and about to serve a stored run. Share objects here, without loading torch."""
 
     def configure(self, config: PeerConfig) -> PeerConfig:
         """Return the options with which the peer joins."""
@@ -91,6 +95,9 @@ class PeerCallback:
     def on_run_known(self, participant: BaseParticipant) -> None:
         """The run is stored in the home folder, and the peer is about to meet the others."""
 
+    def on_meet(self, participant: BaseParticipant) -> None:
+        """The peer has the statuses of the others, and has read neither its checkpoint nor its contributors."""
+
     def prepare_text(self, participant: Participant) -> TextSource | None:
         """The peer is about to load its model. Return a source that replaces its own files, if there is one."""
         return None
@@ -100,6 +107,9 @@ class PeerCallback:
 
         A stage opens its text only when it moves to the first fragment, and then on another thread."""
         return stream
+
+    def before_restore(self, participant: Participant) -> None:
+        """The peer has built its part of the model, and is about to catch up and to decide whether it may train."""
 
     def on_restore(self, participant: Participant) -> None:
         """The peer has the swarm's newest state, and `participant.averager` is set."""

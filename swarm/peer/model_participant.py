@@ -35,7 +35,8 @@ from swarm.peer.data.text_consent import allows_stages, apply_consent
 from swarm.peer.data.text_source import TextSource
 from swarm.peer.health.device_watch import DeviceWatch
 from swarm.peer.health.recovery import LossRecovery
-from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, tensors_by_fragment
+from swarm.peer.join.model_files import MODEL
+from swarm.peer.join.model_sharing import ModelObjectSource, tensors_by_fragment
 from swarm.peer.join.restore import LocalWeights
 from swarm.peer.join.run_folder import RunChoice
 from swarm.peer.participant import BaseParticipant
@@ -243,6 +244,8 @@ class Participant(BaseParticipant, LossListener):
             initial_model=RunStart(run, held.all_fragments),
         )
         builder.saved = None
+        for callback in self.callbacks:
+            callback.before_restore(self)
         position = self.restore(
             weights, spare_disk=text.source.spare_disk(), retention=memory_mode.retention, text=text
         )
@@ -350,12 +353,14 @@ class Participant(BaseParticipant, LossListener):
             self._recovery.on_pipeline_loss(loss)
 
     def set_limits(self, config: PeerConfig) -> None:
-        """Apply the upload and thread limits of this config."""
+        """Apply the upload and thread limits of this config, and note its hours."""
         if config.threads != self.config.threads:  # Each thread has its own number, so the training thread sets it.
             self.boundary.submit(lambda: torch.set_num_threads(config.threads or self._all_threads))
         if config.max_upload != self.config.max_upload:
             self.network.endpoint.limit_upload(config.max_upload or math.inf)
-        self.config = dataclasses.replace(self.config, threads=config.threads, max_upload=config.max_upload)
+        self.config = dataclasses.replace(
+            self.config, threads=config.threads, max_upload=config.max_upload, hours=config.hours
+        )
 
     async def _tick(self) -> None:
         if self._recovery is not None and self.phase is PeerPhase.ACTIVE:

@@ -418,7 +418,7 @@ class Mover:
         self._context.serving.chain.first, self._context.serving.chain.end = stage
         self._exchange_statuses()
 
-    def _exchange_statuses(self) -> list[asyncio.Task[None]]:
+    def _exchange_statuses(self) -> list[asyncio.Task[Any]]:
         directory = self._context.directory
         spawn = self._context.averager.context.spawn
         return [spawn(directory.exchange_status(peer_id)) for peer_id in directory.alive()]

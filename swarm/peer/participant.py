@@ -76,7 +76,6 @@ from swarm.units import format_bytes, format_number_of
 from swarm.version import VERSION
 
 PROGRESS_S = 1.0
-MAX_OWN_MADDRS = 8
 FULL_DISK_TEXT = "until a checkpoint can be written: free some disk space, or check the disk"
 
 log = logging.getLogger(__name__)
@@ -153,6 +152,8 @@ class BaseParticipant(ABC):
             for callback in self.callbacks:
                 callback.on_run_known(self)
             self._meet_peers(began)
+            for callback in self.callbacks:
+                callback.on_meet(self)
             self._serve_run()
             self._load(choice)
         except BaseException as error:
@@ -338,7 +339,7 @@ class BaseParticipant(ABC):
             # Peers send amendments and results only to trainers.
             role="trainer" if self.collects else self.config.role,
             collects=self.collects,
-            maddrs=connection.dialable_maddrs()[:MAX_OWN_MADDRS],
+            maddrs=connection.dialable_maddrs(),
             reach=connection.reachability.reach,
             tokens=trainer.tokens if trainer else 0,
             tokens_per_s=trainer.tokens_per_s if trainer and self._is_training() else 0.0,

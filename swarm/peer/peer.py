@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent
 from swarm.data.files.listing import listing_once
-from swarm.errors import HomeError, NetworkError, SwarmError
+from swarm.errors import HomeError, NetworkError, StateError, SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Left
 from swarm.home.home import Home
 from swarm.host import operations
@@ -25,6 +25,7 @@ from swarm.host.program import can_ask, confirm, print_wrapped
 from swarm.launch.from_model import write_run_file
 from swarm.network.nat.first_contact import lacks_network
 from swarm.peer.callbacks import Departure, PeerCallback
+from swarm.peer.hours.callback import HoursCallback
 from swarm.peer.join.joining import join_swarm, watch_first_contact
 from swarm.peer.join.returning import ReturnWait
 from swarm.peer.options.kept_invitation import with_kept_invitation
@@ -49,6 +50,7 @@ lazy from swarm.store.objects import DELIVERY
 POLL_S = 0.25
 DAMAGE_PAUSE = "to return to an intact checkpoint"
 """Only a start verifies and loads checkpoints, so a peer with damaged weights leaves and joins again."""
+TAKEOVER_PAUSE = "to take over from a friend whose hours have ended"
 
 
 class PeerOutcome(NamedTuple):
@@ -111,6 +113,9 @@ class Peer:
             except NetworkError:
                 if not self._has_daemon_ended_with_job():
                     raise
+            cleanup.close()
+            if outcome.code != PAUSED or self._stop.asked:
+                self._hours.hand_on()
         self._bus.emit(Left(outcome.reason))  # This must be the last event.
         if self._stop.asked:
             return code_after_stop()
@@ -120,7 +125,12 @@ class Peer:
         return outcome.code
 
     def _live(self, cleanup: contextlib.ExitStack, on_ready: Callable[[], object]) -> PeerOutcome:
-        participant = self._join(cleanup)
+        try:
+            participant = self._join(cleanup)
+        except StateError:
+            if not self._hours.should_join_again:
+                raise
+            return PeerOutcome(f"paused {self._steering.pause_reason() or TAKEOVER_PAUSE}", PAUSED)
         if participant is None:
             return PeerOutcome(TOLD_TO_STOP)
         if participant.is_complete():
@@ -164,6 +174,7 @@ class Peer:
             if activity != shown:
                 shown = activity
                 self._bus.emit(activity)
+            self._hours.rest_if_due()
             time.sleep(POLL_S)
         has_waited = self._views.dashboard.state.activity.state != "starting"
         if has_waited or self._config.ui != "json":  # For scripts, the checklist comes first.
@@ -186,6 +197,7 @@ class Peer:
         with watch_first_contact(config, self._bus):
             with operations.track("loading torch and transformers"):
                 load_libraries()
+            self._hours.end_rest()  # Until now, it could take over from a friend whose hours have just ended.
             if config.model is not None:
                 config = write_run_file(config, self._home, self._bus.emit)
             participant = join_swarm(config, self._home, self._bus, self._callbacks)
@@ -340,9 +352,11 @@ class Peer:
         self._steering = self._stack.enter_context(contextlib.closing(Steering(self._config, self._home.path)))
         self._steering.start()
         self._views = PeerViews(self._config, self._home, self._bus, self._steering)
-        self._callbacks.insert(0, self._views)
+        self._hours = HoursCallback(self._home, self._bus, self._steering, self._stop, self._callbacks)
+        self._callbacks[:0] = self._views, self._hours
         self._home.key_bytes()  # A damaged key is reported at once.
         self._stack.callback(self._views.end)
+        self._stack.callback(self._hours.end_rest)
         self._views.open(self._handle_command)
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:

@@ -56,10 +56,10 @@ def launch(config: PeerConfig) -> int:
     check_trackers(config.report_to)
     quiet_libraries(config.verbose)
     _end_with_parents()
-    if config.check:
-        return show_preview(dataclasses.replace(config, device="cuda") if config.device == "all" else config)
     for callback in run_callbacks():
         callback.on_launch(config)
+    if config.check:
+        return show_preview(dataclasses.replace(config, device="cuda") if config.device == "all" else config)
     if config.device == "all":
         return every_gpu.run_on_each(config, every_gpu.gpu_devices())
     if system.IS_WINDOWS:

@@ -138,8 +138,9 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
                     Observer(addresses, run_id=run.run_id, home=home.path, join_timeout_s=timeout_s)
                 )
                 observer.ask_everybody()
-                present.update(alive := observer.network.directory.alive())
-                live_tokens = min(attested_tokens(alive.values()).values(), default=0)
+                present.update(observer.network.directory.online())
+                alive = observer.network.directory.alive()
+                live_tokens = min(attested_tokens(alive.values()).values(), default=0) or _resting_tokens(observer)
                 trained_tokens = _trained_tokens(run, alive.values())
         own = stored_progress(store, run)
         if not is_current and not own.is_final:
@@ -153,6 +154,12 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
         yield RunSurvey(is_current, mailbox, observer, mailbox_tokens, live_tokens, trained_tokens=trained_tokens)
 
 
+def _resting_tokens(observer: Observer) -> int:
+    """The tokens of the furthest model that a peer outside its hours has."""
+    rests = [status.rest for status in observer.network.directory.resting().values() if status.rest is not None]
+    return max((rest.rank for rest in rests if rest.is_whole), default=(0, 0))[1]
+
+
 def _open_remote(home: Home, run: RunConfig, stack: contextlib.ExitStack) -> OwnerRemote | None:
     for callback in run_callbacks():
         if remote := stack.enter_context(callback.open_owner_remote(home, run)):
@@ -161,7 +168,7 @@ def _open_remote(home: Home, run: RunConfig, stack: contextlib.ExitStack) -> Own
 
 
 def tell_peers(observer: Observer, amendment: Amendment) -> int:
-    """Send the amendment to all live peers, and return how many have received it."""
+    """Send the amendment to all online peers, and return how many have received it."""
     network = observer.network
     header = {"amendment": amendment.model_dump()}
 
@@ -173,6 +180,6 @@ def tell_peers(observer: Observer, amendment: Amendment) -> int:
         return answer.get("amendment") == header["amendment"]
 
     async def tell_all() -> int:
-        return sum(await asyncio.gather(*map(tell, network.directory.alive())))
+        return sum(await asyncio.gather(*map(tell, network.directory.online())))
 
     return network.run(tell_all())

@@ -26,6 +26,7 @@ from swarm.ui.ending import home_option
 
 STEERING_FILE = "steering.json"
 NO_LIMIT = "off"
+ASKED = "you asked for it"
 SENSORS_EVERY_S = 15.0
 COOL_DOWN_S = 300.0
 """The duration of a pause for heat or for another program, so that the peer does not leave and join constantly"""
@@ -75,7 +76,7 @@ class Steering:
     def close(self) -> None:
         self._closed.set()
 
-    def pause(self, seconds: float | None = None, *, why: str = "you asked for it") -> None:
+    def pause(self, seconds: float | None = None, *, why: str = ASKED) -> None:
         """Raises HomeError, and then changes nothing. So does `resume`."""
         with self._lock:
             self._change(PauseRequest(why, None if seconds is None else self._clock() + seconds), {})
@@ -122,6 +123,15 @@ class Steering:
         if hours is not None and minute_of_day() not in parse_hours(hours):
             return f"until {format_minute(parse_hours(hours).next_begin(minute_of_day()))}: its hours are {hours}"
         return "until it is plugged in: this machine is on battery" if self._is_on_battery else ""
+
+    def is_resting(self) -> bool:
+        """Whether the peer is outside its hours, and may serve its model. A command or the battery forbids that."""
+        config = self.config
+        pause = self._pause
+        is_commanded = pause is not None and pause.why == ASKED and self.is_pause_asked()
+        if config.hours is None or config.outside_hours != "serve" or is_commanded or self._is_on_battery:
+            return False
+        return minute_of_day() not in parse_hours(config.hours)
 
     def paused_until(self) -> float:
         """When the peer may train again, in seconds since 1970: infinite if that is unknown, and 0 if it may now."""

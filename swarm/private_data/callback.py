@@ -9,19 +9,23 @@ from swarm.config.texts import balances_texts
 from swarm.errors import ConfigError, SwarmError
 from swarm.events import Check
 from swarm.home.home import Home
+from swarm.host.program import print_stderr
 from swarm.peer.callbacks import Departure, PeerCallback
 from swarm.peer.result.run_ending import is_patient
 from swarm.peer.supervision.peer_signals import Stop
+from swarm.private_data.hours_check import HoursWatch, hours_note
 from swarm.private_data.pause_notice import PauseNotice
 lazy from swarm.data.base.text_stream import TextStream
 lazy from swarm.peer.data.peer_text import PeerText
 lazy from swarm.peer.data.text_source import TextSource
+lazy from swarm.peer.hours.resting import RestingPeer
 lazy from swarm.peer.model_participant import Participant
 lazy from swarm.peer.participant import BaseParticipant
 lazy from swarm.private_data.late_texts import LateTexts
 lazy from swarm.private_data.member_text import MemberText
 lazy from swarm.private_data.text_balance import TextBalance
 
+HOURS_POLL_S = 2.0
 NO_BALANCE = "an open run weights each text by its peer's speed, so the model can neglect one; a private run does not"
 
 
@@ -35,8 +39,22 @@ class PrivateDataCallback(PeerCallback):
         """It is set when such a run begins to train."""
         self._late_texts: LateTexts | None = None
         self._pause_notice: PauseNotice | None = None
+        self._hours_watch: HoursWatch | None = None
 
     # -- Before the peer has joined -----------------------------------------------------------------------------------
+
+    def on_launch(self, config: PeerConfig) -> None:
+        if note := hours_note(config):
+            print_stderr(f"warning: {note}")
+
+    def on_rest(self, resting: RestingPeer) -> None:
+        watch = self._hours_watch = HoursWatch(resting.store, resting.bus)
+
+        async def compare_hours() -> None:
+            watch.poll(resting.network.peer_id, resting.statuses())
+
+        if balances_texts(resting.run):
+            resting.repeat(compare_hours, HOURS_POLL_S)
 
     def on_pause(self, home: Home, run_id: str | None, until: float) -> None:
         if self._pause_notice is None:
@@ -97,6 +115,12 @@ class PrivateDataCallback(PeerCallback):
             finish_after_s=timeout_s if config.finish_without_absent else math.inf,
         )
         participant.run_while_training(self.balance.run_forever())
+
+    def on_tick(self, participant: Participant) -> None:
+        if self.balance is not None:
+            network = participant.network
+            self._hours_watch = self._hours_watch or HoursWatch(participant.entry.store, participant.bus)
+            self._hours_watch.poll(network.peer_id, participant.alive_statuses | network.directory.resting())
 
     def status_fields(self, participant: Participant) -> dict[str, Any]:
         if self.text is None or participant.text is None:

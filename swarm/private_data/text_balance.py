@@ -84,7 +84,7 @@ class TextBalance:
         self._paused_until = 0.0
         self._new_tokens: dict[str, int] = {}
         self._others: Mapping[str, Status] = {}
-        self._asked: dict[str, asyncio.Task[None]] = {}
+        self._asked: dict[str, asyncio.Task[Status | None]] = {}
         self.views: list[TextView] = []
         self.awaited: list[TextView] = []
         self._gone_at: dict[str, float] = {}

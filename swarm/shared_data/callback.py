@@ -16,9 +16,11 @@ from swarm.peer.supervision.peer_signals import Interrupted, Stop
 lazy from swarm.data.files.local_files import LocalFiles
 lazy from swarm.data.shared.shared_files import SharedFiles
 lazy from swarm.peer.data.text_source import TextSource
+lazy from swarm.peer.hours.resting import RestingPeer
 lazy from swarm.peer.join.run_folder import noted_files
 lazy from swarm.peer.model_participant import Participant
 lazy from swarm.shared_data.deleted_rows import DeletedRows
+lazy from swarm.shared_data.resting_text import share_stored_text
 lazy from swarm.shared_data.shared_text import SharedText
 lazy from swarm.shared_data.text_origin import prepare_shared_text, sharing_checks
 lazy from swarm.shared_data.withheld_text import withhold_deleted_rows, withhold_in_stored_runs
@@ -33,8 +35,12 @@ class SharedDataCallback(PeerCallback):
         """It is None in a run that shares no text."""
 
     def on_launch(self, config: PeerConfig) -> None:
-        if config.new_swarm and not config.keep_text and Path(config.home).expanduser().is_dir():
+        if config.new_swarm and not (config.check or config.keep_text) and Path(config.home).expanduser().is_dir():
             withhold_in_stored_runs(Home.open(config.home, exclusive=False))
+
+    def on_rest(self, resting: RestingPeer) -> None:
+        if resting.run.text_digest:
+            share_stored_text(resting)
 
     def prepare_run(self, run: RunConfig, home: Home, files: LocalFiles, emit: Callable[[Event], None]) -> RunConfig:
         return prepare_shared_text(run, home, files, emit)

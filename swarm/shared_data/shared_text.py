@@ -290,7 +290,7 @@ class SharedText(TextSource):
         return f"{size}; the rest of it is fetched during training"
 
     def _others_have_all(self, store: ChunkStore) -> bool:
-        texts = [status.text for status in self._network.directory.alive().values() if status.text is not None]
+        texts = [status.text for status in self._network.directory.online().values() if status.text is not None]
         return any(text.chunks >= len(store.chunks) for text in texts)
 
 

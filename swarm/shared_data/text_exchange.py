@@ -284,9 +284,9 @@ class TextFetcher:
         return body
 
     def _holders(self) -> dict[str, int]:
-        """Peer id -> number of its chunks, of the living peers that have any."""
-        alive = self._network.directory.alive()
-        return {peer_id: one.text.chunks for peer_id, one in alive.items() if one.text is not None and one.text.chunks}
+        """Peer id -> number of its chunks, of the online peers that have any."""
+        online = self._network.directory.online()
+        return {peer_id: one.text.chunks for peer_id, one in online.items() if one.text is not None and one.text.chunks}
 
     def _may_ask(self, peer_id: str) -> bool:
         return time.monotonic() >= self._ask_again_at.get(peer_id, 0.0)

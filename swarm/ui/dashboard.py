@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from swarm.checkpoint.scores.validation_record import read_validations, shown_curve
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
-from swarm.events import Activity, Complete, Event, Operations, Progress, Warning
+from swarm.events import TURNS, Activity, Complete, Event, Operations, Progress, Warning
 from swarm.home.home import Home
 from swarm.home.run_store import RunStore
 from swarm.home.saved_run import saved_run
@@ -36,6 +36,7 @@ from swarm.ui.status import (
     headline,
     outlook_fields,
     trend_of,
+    turns_line,
 )
 from swarm.units import printable
 lazy from swarm.averaging.state.credit import Credit
@@ -265,6 +266,7 @@ def page_data(
         "headline": headline(status),
         "doing": _TERMINAL_HINT.sub("", activity_line(status.activity)),
         "outlook": [] if status.complete else outlook_fields(status),
+        "turns": turns_line(status),
         "activity": status.activity.as_json(),
         "operations": status.operations.running,
         "model": ready.model if ready else recalled.model,
@@ -280,7 +282,7 @@ def page_data(
         "run_id": ready.run_id if ready else recalled.run_id,
         "left": status.left,
         "join": ready.join if ready and not ready.invite else "",
-        "checks": [check.as_json() for check in status.checks if check.name not in SECRET_CHECKS],
+        "checks": [check.as_json() for check in status.checks if check.name not in (*SECRET_CHECKS, TURNS)],
         "progress": now.as_json() if now else None,
         "times_less": times_less(now),
         "curve": curve,

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from swarm.checkpoint.scores.validation_record import change_of, extend_curve
 from swarm.events import (
     FORGETTING_TOPIC,
+    TURNS,
     Activity,
     Check,
     Complete,
@@ -175,10 +176,16 @@ def answer_rows(status: UiState, *, verbose: bool = False) -> list[tuple[str, st
     helpers = helpers_line(status.progress) if status.progress is not None and is_there else ""
     members = [("member", one.text) for one in status.members[:SHOWN_MEMBERS] if status.complete is None]
     busy = [("busy", printable(text)) for text in texts_of(status.operations.running) if status.left is None]
-    rows = [*busy, ("held out", score), *members, ("online", helpers)]
+    rows = [*busy, ("held out", score), *members, ("online", helpers), (TURNS, turns_line(status))]
     if status.progress is not None and is_there and (verbose or len(status.progress.stages) > 1):
         rows.append(("stages", "  ".join(map(printable, status.progress.stages))))
     return [(label, text) for label, text in rows if text]
+
+
+def turns_line(status: UiState) -> str:
+    """Who has the newest model, and who trains next. It is empty unless somebody has hours."""
+    texts = [printable(check.text) for check in status.checks if check.name == TURNS]
+    return texts[0] if texts and status.left is None and status.complete is None else ""
 
 
 def activity_line(activity: Activity) -> str:

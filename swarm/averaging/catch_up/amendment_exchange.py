@@ -12,6 +12,7 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
+from swarm.averaging.catch_up.amendment_request import EXCHANGE_S, serve_amendments
 from swarm.averaging.catch_up.state_sync import Synchronizer
 from swarm.averaging.commits.holdings import Holdings
 from swarm.averaging.context import RoundContext
@@ -21,10 +22,7 @@ from swarm.errors import NetworkError, PeerRefused, StateError
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
-from swarm.network.wire.call_rates import CallRate
 
-AMENDMENT_CALLS = CallRate(1.0, burst=20)
-EXCHANGE_S = 5.0
 FETCH_AGAIN_S = 3.0
 ASKED_AT_START = 3
 MAX_STATE_DONORS = 8
@@ -49,7 +47,7 @@ class AmendmentExchange:
         """When the earlier state of each fragment is asked for again"""
         self._known.download_with(self)
         if self._is_amendable:
-            context.endpoint.register_handler("amendment", self._on_amendment, rate=AMENDMENT_CALLS)
+            serve_amendments(context.endpoint, self._on_amendment)
 
     async def ask_some(self) -> None:
         """Ask a few peers. One that starts must hear that a complete run was extended before it decides to leave."""

@@ -171,7 +171,7 @@ class PeerDirectory(PeerTable):
         on_new_address: Callable[[list[str]], None] | None = None,
         on_ended: Callable[[str], None] | None = None,
     ) -> None:
-        """Register callbacks. `on_status(peer_id, status)` is called with each status that a peer sends;
+        """Register callbacks. `on_status(peer_id, status)` is called with each status of a peer that is alive;
         `on_new_address(maddrs)` if its addresses are others than before; `on_ended(peer_id)` if the link of a live peer
         has closed and no new one opens, as after the end of its process."""
         self._on_ended += [on_ended] if on_ended is not None else []
@@ -191,20 +191,22 @@ class PeerDirectory(PeerTable):
         neighborhood, and may be off by a third."""
         return max(len(self.alive()) + 1, self._dht.peer_records(self._run_id).estimated_peers)
 
-    async def exchange_status(self, peer_id: str) -> None:
-        """Exchange statuses with one peer now. After a failure the next heartbeat tries again."""
+    async def exchange_status(self, peer_id: str) -> Status | None:
+        """Exchange statuses with one peer now, and return its answer. After a failure, the result is None, and the next
+        heartbeat tries again."""
         known = self._known.get(peer_id)
         if known is None:
-            return
+            return None
         known.tried_at = asyncio.get_running_loop().time()
         try:
             beat = self._my_heartbeat(peer_id)
             deadline_s = ALIVE_S * self._slowness()
             answer, _ = await self._endpoint.call(peer_id, "status", beat, deadline_s=deadline_s, maddrs=known.maddrs)
-            self._hear(peer_id, records.parse(Heartbeat, answer))
+            return self._hear(peer_id, records.parse(Heartbeat, answer))
         except NetworkError as error:
             known.has_failed, known.lost_at = True, float("-inf")  # it was asked, so the loss is certain
             log.debug("no status from %s: %s", peer_id, error)
+            return None
 
     async def exchange_all_statuses(self) -> None:
         """Exchange statuses with all peers now, and refresh the DHT's copy."""
@@ -310,36 +312,37 @@ class PeerDirectory(PeerTable):
         self._hear(link.peer_id, beat)
         return self._my_heartbeat(link.peer_id), b""
 
-    def _hear(self, peer_id: str, beat: Heartbeat) -> None:
-        """Take in a peer's heartbeat. Raises BadMessage if the heartbeat and what that peer has sent before make no
-        valid status."""
-        status = self._beats.decode(peer_id, beat)
+    def _hear(self, peer_id: str, beat: Heartbeat) -> Status | None:
+        """Take in a peer's heartbeat, and return the status in it. Raises BadMessage if the heartbeat and what that
+        peer has sent before make no valid status."""
+        status = sent = self._beats.decode(peer_id, beat)
         if status is None:  # a sign of life only: it changes a status that this peer does not have
             status = self._known[peer_id].status if peer_id in self._known else None
         if status is None or status.run_id != self._run_id:
-            return
+            return None
         is_new = peer_id not in self._spoken
         address, was_direct = ([], False) if is_new else (self.maddrs(peer_id), self._known[peer_id].is_direct)
         seen = host_of(self._endpoint.observed_maddr(peer_id))
         if status.role == "observer" or self._endpoint.is_guest(peer_id):
             self._drop(peer_id)
-            return
+            return None
         if self._note(peer_id, status, seen=seen):
             if status.maddrs and status.maddrs != address:
                 for on_new_address in self._on_new_address:
                     on_new_address(status.maddrs)
-            for on_status in self._on_new_status:
+            for on_status in self._on_new_status if status.rest is None else ():
                 on_status(peer_id, status)
             # peers that began alone have separate DHTs, which need a direct connection to merge
             if seen is not None and not was_direct and not self._dht.knows(peer_id):
                 self._background.spawn(self._dht.add_to_routing_table(peer_id))
         self.add_gossip(beat.contacts, source=peer_id)
+        return sent
 
     def _on_link_closed(self, peer_id: str) -> None:
         """Most likely the process has ended as well. Ask the peer."""
         if peer_id not in self._known:
             return
-        was_alive = self._is_alive(peer_id)
+        was_alive = peer_id in self.alive()
         self._lost(peer_id)
         if self._is_watched(peer_id):
             self._background.spawn(self._confirm_loss(peer_id, was_alive=was_alive))
@@ -366,12 +369,12 @@ class PeerDirectory(PeerTable):
         mine = self._my_status()
         me = self._endpoint.peer_id
         wanted = set(fragments_to_look_up(mine.held(), len(mine.tips)))
-        alive = self.alive()
+        online = self.online()
         candidates = self._known.keys() - self._kept
 
         def rank(peer_id: str) -> tuple[bool, bytes]:
             known = self._known[peer_id]
-            is_usable = peer_id in alive or (not known.has_failed and self._is_reachable(peer_id, known))
+            is_usable = peer_id in online or (not known.has_failed and self._is_reachable(peer_id, known))
             return not is_usable, hashlib.sha256(f"{me}/{peer_id}".encode()).digest()
 
         def is_holder(peer_id: str) -> bool:
@@ -410,13 +413,13 @@ class PeerDirectory(PeerTable):
     def _due(self) -> list[str]:
         """The peers that should be sent a heartbeat now."""
         now = asyncio.get_running_loop().time()
-        alive = self.alive()
+        online = self.online()
         heartbeat_s = heartbeat_interval_s(self._slowness())
 
         def pause_s(peer_id: str, known: KnownPeer) -> float:
             """Longer for a silent peer, or a swarm that is overloaded would send more heartbeats and never recover."""
             retry_s = min(max(3 * heartbeat_s, (now - known.last_news_at) / 4), SILENT_RETRY_S)
-            return heartbeat_s if peer_id in alive else retry_s
+            return heartbeat_s if peer_id in online else retry_s
 
         return [
             peer_id

@@ -59,6 +59,8 @@ class KnownPeer:
     """Whether others can dial it, as reported by the peer or, before its first status, by other peers"""
     status: Status | None = None
     """The newest status that it has sent, or None if it has sent none"""
+    last_active: Status | None = None
+    """The newest status that it has sent while it took part in the run, and did not rest"""
     heard_at: float = float("-inf")
     """When that status came; -inf if its link has closed since"""
     seen: str | None = None
@@ -99,7 +101,15 @@ class PeerTable:
 
     def alive(self) -> dict[str, Status]:
         """The other peers of this run that were heard in the last `ALIVE_S` (longer in a large swarm), without
-        observers. Any thread."""
+        observers and resting peers. Any thread."""
+        return {peer_id: status for peer_id, status in self.online().items() if status.rest is None}
+
+    def resting(self) -> dict[str, Status]:
+        """The peers that are online outside their hours. They only serve what is on their disks. Any thread."""
+        return {peer_id: status for peer_id, status in self.online().items() if status.rest is not None}
+
+    def online(self) -> dict[str, Status]:
+        """The peers that are alive or resting. Any thread."""
         since = self._alive_since()
         return {
             peer_id: known.status
@@ -108,13 +118,13 @@ class PeerTable:
         }
 
     def silent(self) -> dict[str, Status]:
-        """Peers of this run that are remembered and not alive, with their last status: dead, frozen, or cut off from
-        this peer. Any thread."""
+        """Peers of this run that are remembered and not alive, with their last status as such: dead, frozen, resting,
+        or cut off from this peer. Any thread."""
         alive = self.alive()
         return {
-            peer_id: known.status
+            peer_id: known.last_active
             for peer_id, known in list(self._known.items())
-            if known.status is not None and peer_id not in alive
+            if known.last_active is not None and peer_id not in alive
         }
 
     def _alive_since(self) -> float:
@@ -223,6 +233,10 @@ class PeerTable:
         """Whether that peer has sent a status. This is remembered for some minutes after it has left."""
         return peer_id in self._spoken
 
+    def has_unasked_peers(self) -> bool:
+        """Whether a peer in the table has neither sent a status nor been asked for one."""
+        return any(known.status is None and known.tried_at == float("-inf") for known in self._known.values())
+
     def known(self) -> list[str]:
         """All peers in the table, alive or not."""
         return list(self._known)
@@ -247,6 +261,8 @@ class PeerTable:
         now = self._clock()
         known = self._known.setdefault(peer_id, KnownPeer([], last_news_at=now))
         known.status, known.last_news_at, known.heard_at, known.lost_at = status, now, now, float("-inf")
+        if status.rest is None:
+            known.last_active = status
         known.reach = status.reach
         known.hearsay = None
         known.has_failed = False

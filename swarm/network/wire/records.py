@@ -289,7 +289,27 @@ class Health(Strict):
     """The number of the newest rollback that all its fragments have"""
 
 
+class Rest(Strict):
+    """What a peer outside its hours has on its disk, and when it will train (averaging/takeover.py)."""
+
+    rollback: Annotated[int, Field(ge=0, le=2**40)] = 0
+    """The number of the newest rollback that its model includes"""
+    tokens: TokenCount = 0
+    """The mean of the tokens of its model's fragments"""
+    is_whole: bool = False
+    """Whether its newest checkpoint has every fragment. Otherwise it has no model to give"""
+    is_complete: bool = False
+    """Whether that model has reached the end of the run"""
+    starts_at: Annotated[float, Field(ge=0, le=MAX_PAUSE_END)] | None = None
+    """When its hours begin, in seconds since 1970. It is 0 once they have, and None if the peer cannot take over"""
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        return self.rollback, self.tokens
+
+
 MAX_DEVICE_CHARS = 40
+MAX_HOURS_CHARS = 300
 
 
 class Status(Strict):
@@ -338,6 +358,12 @@ class Status(Strict):
     """The peers that it waits for, or would wait for at its next start (averaging/company.py)"""
     is_returning: bool = False
     """Whether it waits for them now"""
+    hours: Annotated[str, Field(max_length=MAX_HOURS_CHARS)] = ""
+    """The hours in which it trains, in UTC, or an empty string if it has none"""
+    will_rest: bool = False
+    """Whether it is leaving because its hours have ended, and will serve its model from disk next"""
+    rest: Rest | None = None
+    """It is set while the peer is outside its hours. The peer then does not count as alive"""
     is_stuck: bool = False
     """Whether one of its passes stands still (peer/health/hang_watch.py)"""
     vacancies: Annotated[list[Vacancy], Field(max_length=MAX_VACANCIES)] = []

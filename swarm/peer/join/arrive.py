@@ -70,6 +70,7 @@ RENDEZVOUS_S = 3.0
 REMEMBER_S = 600.0
 """The live peers are put in front of the address book this often. Otherwise, newcomers would push out those that
 stay."""
+MAX_OWN_MADDRS = 8
 WAITING = "for the peer that invited you: ask them to start it"
 KEY_REFUSED = (
     "a colleague is online, but does not know this peer or its key. If they are still in this run, ask for the join "
@@ -219,7 +220,7 @@ class SwarmConnection:
         self._answered: list[str] = []
         """The ids of the peers that answered at the start."""
         self._publishing: asyncio.Task[None] | None = None
-        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._asking: dict[str, asyncio.Task[Status | None]] = {}
         self._linking: list[asyncio.Task[None]] = []
         """Tasks are kept here, because an event loop does not keep them alive."""
         self._forwarders = OwnForwarders(network)
@@ -358,13 +359,20 @@ class SwarmConnection:
         """The peers that the initial peers trusted when they joined; none if there is no join command."""
         return await join.trusted_by(self._network.endpoint, self.named_that_answered())
 
-    async def meet_peers(self, run: RunConfig, my_status: Callable[[], Status], trusted: Sequence[str]) -> Meeting:
+    async def meet_peers(
+        self,
+        run: RunConfig,
+        my_status: Callable[[], Status],
+        trusted: Sequence[str],
+        on_directory: Callable[[], None] = lambda: None,
+    ) -> Meeting:
         """Start the directory, wait a moment for the other peers' statuses, and ask them whether they can dial this
-        peer. Both at the same time, because this peer does not train while it waits. Raises JoinError if this
-        machine's clock is off."""
+        peer. Both at the same time, because this peer does not train while it waits. `on_directory` is called before
+        the first status is sent. Raises JoinError if this machine's clock is off."""
         network = self._network
         join.serve_run(network.endpoint, run, trusted)
         network.start_directory(run_id=run.run_id, my_status=my_status)
+        on_directory()
         if self._nearby is not None and (port := self._port()) is not None:
             self._nearby.announce(run.run_id, port)
         network.directory.subscribe(on_new_address=lambda maddrs: self._book.remember([maddrs]))
@@ -416,6 +424,8 @@ class SwarmConnection:
                 break
             if alive and all(status.role == "rendezvous" for status in alive.values()):
                 break
+            if not alive and directory.resting() and not directory.has_unasked_peers():
+                break
             if alive.keys() >= set(directory.known()) and is_untrained(alive.values()):
                 break
             await asyncio.sleep(0.3)
@@ -433,9 +443,9 @@ class SwarmConnection:
                 self._asking[peer_id] = asyncio.ensure_future(self._network.directory.exchange_status(peer_id))
 
     def dialable_maddrs(self) -> list[str]:
-        """The addresses at which other peers may reach this one. Messages with room for few keep the first ones."""
+        """The addresses at which other peers may reach this one. A status has room for few, so the best come first."""
         direct = [] if self._found.reach == reachability.OUTBOUND else ranked(self._network.maddrs)
-        return [*direct[:1], *self._forwarders.maddrs, *direct[1:]]
+        return [*direct[:1], *self._forwarders.maddrs, *direct[1:]][:MAX_OWN_MADDRS]
 
     def join_maddrs(self) -> list[str]:
         """Addresses through which a newcomer can join: this peer's, also through its rendezvous peers and its relay,

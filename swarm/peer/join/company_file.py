@@ -12,11 +12,12 @@ from typing import Annotated
 from pydantic import Field
 
 from swarm.averaging.company import UNKNOWN_FRIENDS, CompanyRecord, Names
-from swarm.averaging.spares.last_holders import Holder
+from swarm.errors import HomeError
 from swarm.home.run_store import RunStore
 from swarm.host.files import explain_os_error, open_private, remove_file
 from swarm.network.wire.records import MAX_COMPANY, PeerIdText, PeerName, Strict
 from swarm.units import format_names
+lazy from swarm.averaging.spares.last_holders import Holder
 
 NAME_BYTES = 24
 """The most bytes of a peer's name in that of its empty file. Windows limits the length of a path"""
@@ -64,6 +65,26 @@ def save_company(store: RunStore, record: CompanyRecord, holders: Mapping[int, H
         if lacking:
             _empty_record(store)
     return stored == current
+
+
+def replace_company(store: RunStore, peers: Names) -> None:
+    """Store the company of a peer that is not training. Raises HomeError, and then changes nothing."""
+    stored = _read(store) or _StoredCompany()
+    missed = stored.missed if peers else {}  # A peer that is last has missed nobody's work.
+    store.company.write(stored.model_copy(update={"peers": peers, "missed": missed}).model_dump_json())
+    with contextlib.suppress(OSError):
+        _keep_newcomers(store, {})
+
+
+def add_to_company(store: RunStore, peers: Names) -> None:
+    """Make the next start wait for these peers, and for no others unless the disk is full. Raises HomeError."""
+    try:
+        replace_company(store, peers)
+    except HomeError as full:
+        try:
+            _keep_newcomers(store, _newcomers(store) | peers)
+        except OSError:
+            raise full from None
 
 
 def _newcomers(store: RunStore) -> Names:

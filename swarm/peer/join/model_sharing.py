@@ -14,7 +14,6 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -25,7 +24,6 @@ from swarm.config import RunConfig
 from swarm.data.templates.owner_templates import OWNER_TEMPLATES, is_signed, owner_templates, owner_templates_file
 from swarm.data.text.tokenizer_files import (
     TOKENIZER_FILES,
-    covered_files,
     files_digest,
     needs_owner_templates,
     tokenizer_folder,
@@ -33,26 +31,23 @@ from swarm.data.text.tokenizer_files import (
 from swarm.errors import BadMessage, HomeError, NetworkError, PeerGone, PeerRefused
 from swarm.home.run_store import RunStore
 from swarm.host import operations
-from swarm.host.blobs import Blob, open_blob
+from swarm.host.blobs import Blob
 from swarm.host.hardware.device import is_single_threaded
 from swarm.model.base.nf4_kernel import in_stored_layout
 from swarm.model.base.received_base import base_layouts, wire_dtype
 from swarm.network.network import Network
-from swarm.network.transport.link import Link
 from swarm.peer.join.kept_model import has_base_digest, link_base, write_tokenizer
+from swarm.peer.join.model_files import MODEL, ModelFiles
 from swarm.peer.join.remote import NO_REMOTE, Remote
 from swarm.store import inputs
 from swarm.store.garbage import open_objects
-from swarm.store.pull import WRONG_DIGEST, Incoming, join_files, prepare_downloads, pull_bytes, pull_file, split_files
-from swarm.store.server import NOT_HERE, ObjectSource
+from swarm.store.pull import WRONG_DIGEST, Incoming, prepare_downloads, pull_bytes, pull_file, split_files
 from swarm.store.transfer import LARGE_BYTES, Patience
 from swarm.train.base_cache import BaseCache
 from swarm.train.fragment_tensors import split_fragments
 from swarm.train.held_model import HeldModel
 from swarm.units import format_bytes
 
-MODEL = "model"
-"""The kind of its requests, and the holder of the lease on its downloads"""
 MAX_TOKENIZER_BYTES = 200_000_000
 """Gemma's files, which are among the largest, have 40 MB"""
 MAX_TEMPLATES_BYTES = 2_000_000
@@ -74,40 +69,24 @@ def base_blob(
     return lazy_file(tensors, {}, lambda name, span: read(name, span, tensors[name].dtype))
 
 
-class ModelObjectSource(ObjectSource):
-    """Shares only what the run config names as shared. A base is read from memory, or else from a file.
+class ModelObjectSource(ModelFiles):
+    """Also shares a base that is not among the run's files. It is read from memory, or else from the cache.
 
     `base`: the folder where this machine has the run's model."""
 
     def __init__(
         self, run: RunConfig, tensors: HeldTensors, *, base: str | None, store: RunStore, cache: BaseCache | None = None
     ) -> None:
-        super().__init__()
+        super().__init__(run, store, base=base)
         self._run = run
         self._tensors = tensors
         self._cache = cache
         self._objects = store.objects
-        self._templates = owner_templates_file(run, store)
         self._reader = BaseReader(self._file_of)
         self.base_read_at = -math.inf
         """When another peer has last asked for a part of the base, on the monotonic clock"""
-        self._blobs: dict[str, Blob] = {}
         for index, layout in enumerate(base_layouts(run) if run.shares_base else []):
             self._blobs[run.base_digests[index]] = base_blob(run, layout, partial(self._read, index))
-        if run.shares_tokenizer and (folder := tokenizer_folder(run, base)) is not None:
-            self._blobs[run.tokenizer_digest] = join_files(covered_files(run, str(folder)) or {})
-
-    async def find(self, link: Link, header: dict[str, Any]) -> Blob:
-        digest = str(header.get("digest"))
-        if digest and digest == self._run.extras_digest:
-            with contextlib.suppress(OSError):
-                return open_blob(inputs.extras_file(self._objects, self._run))
-        if digest == OWNER_TEMPLATES:
-            with contextlib.suppress(OSError):
-                return open_blob(self._templates)
-        if digest not in self._blobs:
-            raise PeerRefused(NOT_HERE)
-        return self._blobs[digest]
 
     def _read(self, fragment: int, name: str, span: slice, dtype: torch.dtype) -> bytes:
         content = self._reader.read(fragment, name, self._tensors(fragment).get(name), span, dtype)
@@ -219,11 +198,11 @@ class ModelReceiver:
 
     def _senders(self, fragment: int) -> list[str]:
         """Peers that say that they have the fragment come first. Of the others, the owner most likely has it."""
-        alive = self._network.directory.alive()
+        online = self._network.directory.online()
         owner = self._run.access and self._run.access.owner
-        peers = [one for one, status in alive.items() if status.role == "trainer" and one not in self._liars]
+        peers = [one for one, status in online.items() if status.role == "trainer" and one not in self._liars]
         random.shuffle(peers)
-        return sorted(peers, key=lambda one: 0 if alive[one].has_base(fragment) else 1 + (one != owner))
+        return sorted(peers, key=lambda one: 0 if online[one].has_base(fragment) else 1 + (one != owner))
 
     async def _from_peers(self, what: str, fetch: Callable[[str], Awaitable[None]], fragment: int = 0) -> bool:
         """Ask one peer after the other. Returns whether one has sent it."""

@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Protocol
 
-from swarm.averaging.averager import Averager
 from swarm.averaging.company import CompanyRecord
 from swarm.config import RunConfig
 from swarm.network.network import Network
+lazy from swarm.averaging.averager import Averager
 
 
 class Remote:

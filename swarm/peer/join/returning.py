@@ -41,7 +41,9 @@ class ReturnWait:
             return None
         if any(callback.awaits_member() for callback in participant.callbacks):
             return None  # Nobody could train without that member either, and that wait has its own timeout.
-        is_patient = waits_for_peers(self._config) or self._config.wait_for_owner == "yes"
+        config = self._config
+        takes_turns = participant.config.hours is not None and config.join_timeout_s == PeerConfig.join_timeout_s
+        is_patient = waits_for_peers(config) or config.wait_for_owner == "yes" or takes_turns
         return keeper.overdue(math.inf if is_patient else self._config.join_timeout_s)
 
     def _warning(self, names: str, advice: str, *, may_ask: bool) -> str:

@@ -82,6 +82,14 @@ def learned_names(
     return dict([*{**known, **present}.items()][-MAX_KEPT_NAMES:])
 
 
+def save_names(store: RunStore, statuses: Mapping[str, Status]) -> None:
+    """Add the names of these peers of a small swarm, which `swarm remove` looks up."""
+    known = read_names(store)
+    names = learned_names(known, statuses, statuses)
+    if names != known and len(statuses) <= SMALL_SWARM:
+        store.names.write_soon(json.dumps(names, indent=1))
+
+
 def read_names(store: RunStore) -> dict[str, str]:
     """Peer id -> name, as the peer with this run folder has saved them. Empty where the file is missing or damaged."""
     found = store.names.read_dict() or {}

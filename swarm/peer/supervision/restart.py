@@ -85,7 +85,8 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
             return code if code >= 0 else 128 - code  # the convention of shells
         announce_restart(code, pause_s)
         over = time.monotonic() + pause_s
-        if sys.platform == "linux":  # on macOS a fork hangs once torch is loaded
+        # On macOS a fork hangs once torch is loaded, and a peer outside its hours must not have it.
+        if sys.platform == "linux" and config.hours is None:
             load_libraries()
         while time.monotonic() < over:
             time.sleep(min(pause_s, SUPERVISOR_POLL_S))

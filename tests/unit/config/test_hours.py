@@ -2,11 +2,12 @@
 
 import re
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from swarm.config import hours
-from swarm.config.hours import DAY_MINUTES, format_minute, parse_hours
+from swarm.config.hours import DAY_MINUTES, format_minute, hours_in_utc, parse_hours
 
 
 @pytest.mark.parametrize(
@@ -58,3 +59,17 @@ def test_a_machine_that_travels_has_the_hours_of_where_it_is(monkeypatch):
 def test_the_clock_is_this_machines():
     assert 0 <= hours.minute_of_day() < DAY_MINUTES and re.fullmatch(r"\d\d:\d\d", format_minute(hours.minute_of_day()))
     assert format_minute(DAY_MINUTES) == "00:00" and format_minute(7 * 60 + 5) == "07:05"
+
+
+@pytest.mark.parametrize(
+    ("offset_s", "text", "in_utc"),
+    [(3600, "0-7", "23:00-06:00"), (-19_800, "22-24,1-2", "03:30-05:30,06:30-07:30"), (0, "0-24", ""), (0, None, "")],
+)
+def test_hours_are_told_in_utc(monkeypatch, offset_s, text, in_utc):
+    monkeypatch.setattr(time, "localtime", lambda: SimpleNamespace(tm_gmtoff=offset_s))
+    assert hours_in_utc(text) == in_utc
+
+
+@pytest.mark.parametrize(("other", "overlaps"), [("6-22", False), ("5-7", True), ("23-1", True), ("12-13,21-7", True)])
+def test_hours_overlap_if_they_have_a_minute_in_common(other, overlaps):
+    assert parse_hours("22-6").overlaps(parse_hours(other)) == overlaps

@@ -50,6 +50,13 @@ def test_the_preview_is_of_the_edited_file_and_names_the_files_that_are_left_out
     assert text.count("left out 4 of 14 files") == 1 and "4 kB 9.txt" in text and ", ".join(pictures) in text
 
 
+def test_with_hours_the_preview_states_the_daily_handover_and_warns_if_it_takes_too_long(asked):
+    text = " ".join(" ".join(preview_run(replace(asked, hours="22:00-22:01", max_upload=1000))).split())
+    assert re.search(
+        r"hours sends [\d.]+ [kM]B a day to the friend who trains next.* at 1 kB/s warning the model", text
+    )
+
+
 def test_a_warning_about_chats_is_shown_once(asked):
     Path("a.csv").write_text("question,answer,topic\n" + "Who?,Me.,people\n" * 50)
     assert " ".join(preview_run(replace(asked, data="a.csv"))).count("'topic' is ignored") == 1

@@ -83,3 +83,21 @@ def test_a_game_pauses_and_the_desktop_does_not(tmp_path, monkeypatch):
     lines.append("0 8 C+G 45 9 game")
     made.read_sensors()
     assert "game uses the GPU" in made.pause_reason()
+
+
+def test_a_peer_rests_only_in_a_pause_by_its_hours_that_no_command_or_battery_overrides(tmp_path, monkeypatch):
+    made = Steering(PeerConfig(hours="22:00-07:00", on_battery="pause"), tmp_path)
+    monkeypatch.setattr(steering, "minute_of_day", lambda: 23 * 60)
+    assert not made.is_resting()
+    monkeypatch.setattr(steering, "minute_of_day", lambda: 12 * 60)
+    made.pause(COOL_DOWN_S, why="a game uses the GPU")
+    assert made.is_resting()
+    made.pause()
+    assert not made.is_resting()
+    made.resume()
+    for is_on_battery in True, False:
+        monkeypatch.setattr(sensors, "is_on_battery", lambda is_on_battery=is_on_battery: is_on_battery)
+        made.read_sensors()
+        assert made.is_resting() != is_on_battery
+    made.set_limits({"outside_hours": "offline"})
+    assert made.pause_reason() and not made.is_resting()

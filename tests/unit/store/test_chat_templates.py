@@ -26,7 +26,8 @@ from swarm.inference.opened_model import open_model
 from swarm.mailbox.base_files import missing_uploads, snapshot_name
 from swarm.network.wire.keys import Keypair
 from swarm.peer.join.kept_model import keep_model, keep_owner_templates
-from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, ModelReceiver
+from swarm.peer.join.model_files import MODEL
+from swarm.peer.join.model_sharing import ModelObjectSource, ModelReceiver
 from swarm.peer.join.remote import NO_REMOTE
 from swarm.peer.join.run_folder import resolve_base_folder
 from tests.hub_support import small_hub

@@ -20,7 +20,8 @@ from swarm.home.run_store import RunStore
 from swarm.inference.swarm_download import fetch_model
 from swarm.network.wire.keys import Keypair
 from swarm.peer.join.kept_model import has_base_digest
-from swarm.peer.join.model_sharing import MODEL, ModelObjectSource, ModelReceiver
+from swarm.peer.join.model_files import MODEL
+from swarm.peer.join.model_sharing import ModelObjectSource, ModelReceiver
 from swarm.peer.join.run_folder import FROM_PEERS, resolve_base_folder
 from swarm.shared_data.text_exchange import TEXT, TextFetcher, TextObjectSource
 from swarm.store import chunks, garbage, inputs, pull, server
@@ -47,7 +48,7 @@ class Swarm:
     def register_handler(self, method, handler, *, rate):
         self._registering[method] = handler
 
-    def alive(self):
+    def online(self):
         """The first peer is asked first, as the only holder."""
         text = SimpleNamespace(chunks=1)
         pairs = zip(self._handlers, [lambda fragment: True, lambda fragment: False], strict=False)

@@ -26,7 +26,8 @@ def waiting_peer(*, waited_s=10.0, **options):
         company=keeper, callbacks=[PrivateDataCallback()], network=SimpleNamespace(call_soon=lambda call: call())
     )
     peer.entry.store.mailbox_found.exists.return_value = False
-    return peer, ReturnWait(peer, PeerConfig(**options))
+    peer.config = PeerConfig(**options)
+    return peer, ReturnWait(peer, peer.config)
 
 
 @pytest.mark.parametrize(
@@ -37,8 +38,10 @@ def waiting_peer(*, waited_s=10.0, **options):
         ({"ui": "json"}, True, 60),
         ({"join_timeout_s": 5.0}, True, 5),
         ({"wait_for_owner": "yes", "join_timeout_s": 120.0}, False, math.inf),
+        ({"hours": "22-7"}, False, math.inf),
+        ({"hours": "22-7", "join_timeout_s": 5.0}, False, 5),
     ],
-    ids=["script", "terminal", "Python", "terminal with a timeout", "service"],
+    ids=["script", "terminal", "Python", "terminal with a timeout", "service", "hours", "hours with a timeout"],
 )
 def test_only_a_script_gives_up(monkeypatch, options, is_terminal, timeout_s):
     monkeypatch.setattr(sys, "stdout", Terminal() if is_terminal else io.StringIO())
