@@ -7,6 +7,7 @@
     scripts/faults.py --busy-line        with a queue of 1.5 to 8 s on one uplink
     scripts/faults.py --texts            friends with their own texts: edits, pauses, new computers, slow lines
     scripts/faults.py --returns          people stop, kill and resume their peers in any order, and passes hang
+    scripts/faults.py --club             friends take turns for three days, with kills, full disks and wrong clocks
     scripts/faults.py --storage          real files: flipped bits, kills, slow disks, exports and cut deliveries
     scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers;
                                          every third schedule has liars, and with --liar all have
@@ -267,21 +268,23 @@ def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
     return 1 if failed else 0
 
 
-def play_returns(seeds: Sequence[int], *, with_log: bool) -> int:
+def play_returns(story: str, seeds: Sequence[int], *, with_log: bool) -> int:
+    from simulators.faults.club import ClubScenario, draw_club
     from simulators.faults.returns import ReturnScenario, draw_returns
     from simulators.faults.scenario import outcome_of
 
+    draw, kind = (draw_club, ClubScenario) if story == "club" else (draw_returns, ReturnScenario)
     _quiet()
     counts = Counter[str]()
     failed = 0
     for seed in seeds:
-        outcome = outcome_of(draw_returns(seed), notes=with_log, kind=ReturnScenario)
+        outcome = outcome_of(draw(seed), notes=with_log, kind=kind)
         counts.update(outcome.counts)
         if with_log:
             print(outcome.schedule.text(), *outcome.log, sep="\n")
         if outcome.problem:
             failed += 1
-            again = f"scripts/faults.py --returns --seed {seed}"
+            again = f"scripts/faults.py --{story} --seed {seed}"
             print(f"seed {seed}: {outcome.problem}\n  see it again: {again}", flush=True)
     print(f"{len(seeds)} schedules: {', '.join(f'{count} {what}' for what, count in sorted(counts.items()))}")
     print(f"failed: {failed}")
@@ -342,13 +345,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--long draws the places itself: leave out --places")
     if options.day in (None, "gpt-jt") and (options.hours or options.halves):
         parser.error("--hours and --halves need --day with a size")
-    if story := next((name for name in ("texts", "day", "storage", "returns") if getattr(options, name)), None):
+    if story := next((name for name in ("texts", "day", "storage", "returns", "club") if getattr(options, name)), None):
         is_default = options.places == MOST_PLACES and not options.homes
         if options.liar or options.long or options.busy_line or options.in_files or options.without or not is_default:
             parser.error(f"--{story} takes only --count, --first and --seed")
         seeds = range(options.first, options.first + options.count) if options.seed is None else [options.seed]
-        if options.returns:
-            return guarded(lambda: play_returns(seeds, with_log=options.seed is not None))
+        if options.returns or options.club:
+            return guarded(lambda: play_returns(story, seeds, with_log=options.seed is not None))
         if options.storage:
             return guarded(lambda: play_storages(seeds))
         if options.day:
@@ -390,6 +393,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     story = parser.add_mutually_exclusive_group()
     story.add_argument("--texts", action="store_true", help="friends with their own texts, on one core")
+    story.add_argument("--club", action="store_true", help="friends with consecutive hours, on one core")
     story.add_argument("--returns", action="store_true", help="lone returns and hung passes, on one core")
     story.add_argument("--storage", action="store_true", help="faults of real files, on one core")
     story.add_argument("--day", choices=("124M", "370M", "1B", "gpt-jt"), help="a day with this model, on one core")

@@ -5,18 +5,17 @@ It can be killed or frozen between any two of its steps, and a new process resum
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from simulators.faults.endpoint import Answer, Endpoint
+from simulators.faults.directory import Directory
 from simulators.faults.files import LimitedSpool, SimulatedSpares, SimulatedStates
 from simulators.faults.loop import StepLoop
-from simulators.faults.network import Link, Network
+from simulators.faults.network import Network
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.messages import Commit
@@ -29,15 +28,13 @@ from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
-from swarm.errors import NetworkError, StateError
+from swarm.errors import StateError
 from swarm.events import Bus, Event
 from swarm.home.run_store import RunStore
 from swarm.host.hardware.retention import Retention
 from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
-from swarm.network.discovery.peer_directory import HEARTBEAT_S
-from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Contact, Status
+from swarm.network.wire.records import Status
 
 BOUNDARY_S = 0.2
 """The longest wait for the training thread to reach a boundary"""
@@ -45,7 +42,6 @@ MEET_S = 5.0
 AGAIN_S = 1.0
 CHECKPOINT_S, KEPT_CHECKPOINTS = 6.0, 8
 AMENDMENT_S = 1.0
-GOSSIP = 2
 ROUTINE = {"tick_forever", "_beat_forever", "_save_forever", "_keep_amendments_forever", "_live", "poll_forever"}
 """The tasks of an idle peer"""
 HEEDED_REASONS = [reason for reason in Reason if reason is not Reason.NO_SEAT]
@@ -120,8 +116,7 @@ class Environment:
     """Called with each new process before its first step"""
 
 
-class Peer(Endpoint):
-    reach = ""
+class Peer(Directory):
     is_honest = True
 
     def __init__(
@@ -141,7 +136,7 @@ class Peer(Endpoint):
         """Each inner step has `tokens` and takes `every_s`. A `newcomer` waits until another peer answers it.
         `options`: further ones of its `Averager`."""
         process = around.loop.process(f"{name}.{disk.processes}")
-        super().__init__(around.loop, around.network, key.peer_id, process)
+        super().__init__(around.loop, around.network, key.peer_id, process, around.rng)
         self.around, self.key, self.disk, self.name, self.holds = around, key, disk, name, holds
         disk.processes += 1
         self.events: list[Event] = []
@@ -155,16 +150,9 @@ class Peer(Endpoint):
         self.learns = {index: self._learns(index) for index in holds}
         self.learned = {index: torch.zeros_like(step, dtype=torch.float64) for index, step in self.learns.items()}
         """What its steps have changed. In fp32, equal steps round the same way each time, which adds up"""
-        self._status_listeners: list[Callable[[str, Status], None]] = []
-        self._end_listeners: list[Callable[[str], None]] = []
         self.training = True
         self.boundaries: set[asyncio.Future[Any]] = set()
         self._tokens, self._every_s, self._newcomer = tokens, every_s, newcomer
-        self.heard: dict[str, tuple[Status, float]] = {}
-        self._gone: dict[str, Status] = {}
-        """the last status of peers whose link has ended"""
-        self._lost_at: dict[str, float] = {}
-        self.register_handler("status", self._on_status)
         self.process.context.run(self._build, keep, **options)
         around.network.arrives(self)
         around.watch(self)
@@ -338,11 +326,6 @@ class Peer(Endpoint):
         self.around.loop.call_later(BOUNDARY_S * self.around.rng.random(), pass_by)
         return await done
 
-    def kill(self) -> None:
-        if not self.process.dead:
-            self.process.kill()
-            self.around.network.dies(self)
-
     def rest(self) -> None:
         """Stop training, heartbeats and new rounds. Work in progress continues."""
         for task in self.process.left():
@@ -369,10 +352,10 @@ class Peer(Endpoint):
             places.append(" > ".join(frames))
         return places
 
-    def _spawn(self, work: Any) -> None:
-        asyncio.get_running_loop().create_task(work)  # the process keeps it
+    # -- for the directory ------------------------------------------------------------------------------------------
 
-    # -- in place of the directory ----------------------------------------------------------------------------------
+    def known(self) -> set[str]:
+        return self.disk.known
 
     def status(self) -> Status:
         spares = self.averager.spares
@@ -394,105 +377,6 @@ class Peer(Endpoint):
             vacancies=self.averager.last_holders.vacancies,
             rebuilds=self.averager.last_holders.rebuilds,
         )
-
-    async def _beat_forever(self) -> None:
-        network = self.around.network
-        while True:
-            for peer_id in sorted(self.heard.keys() - self.alive().keys()):
-                self.mark_silent(peer_id)
-            status, known = self.status(), sorted(self.disk.known)
-            told = self.around.rng.sample(known, min(GOSSIP, len(known)))
-            for peer_id in known:
-                link = network.try_link(self, peer_id)
-                if link is not None:
-                    network.send(link, self, partial(self._post_beat, link, status, told))
-            await asyncio.sleep(HEARTBEAT_S * self.around.rng.uniform(0.8, 1.2))
-
-    def _post_beat(self, link: Link, status: Status, told: list[str]) -> None:
-        other: Any = link.other(self)  # another peer, or a liar
-        other.process.post(other.hear, self.id, status, told)
-
-    def hear(self, peer_id: str, status: Status, told: Iterable[str] = ()) -> None:
-        self.disk.known |= {peer_id, *told} - {self.id}
-        self.heard[peer_id] = (status, self.around.loop.time())
-        self._gone.pop(peer_id, None)
-        self._lost_at.pop(peer_id, None)
-        for on_status in self._status_listeners:
-            on_status(peer_id, status)
-
-    def subscribe(
-        self, *, on_status: Callable[[str, Status], None] | None = None, on_ended: Callable[[str], None] | None = None
-    ) -> None:
-        self._status_listeners += [on_status] if on_status is not None else []
-        self._end_listeners += [on_ended] if on_ended is not None else []
-
-    def alive(self) -> dict[str, Status]:
-        now = self.around.loop.time()
-        return {peer_id: status for peer_id, (status, at) in self.heard.items() if now - at < ALIVE_S}
-
-    def silent(self) -> dict[str, Status]:
-        alive = self.alive()
-        return self._gone | {peer_id: status for peer_id, (status, _) in self.heard.items() if peer_id not in alive}
-
-    def is_responsive(self, peer_id: str) -> bool:
-        return self.is_linked(peer_id) and (peer_id in self.alive() or peer_id not in self.heard)
-
-    def is_confirming_loss(self) -> bool:
-        now = self.around.loop.time()
-        return any(now - at < UNSURE_S for at in self._lost_at.values())
-
-    async def exchange_status(self, peer_id: str) -> None:
-        try:
-            answer, _ = await self.call(peer_id, "status", {"status": self.status()}, deadline_s=ALIVE_S)
-        except NetworkError:
-            self._lost_at.pop(peer_id, None)
-        else:
-            self.hear(peer_id, answer["status"])
-
-    async def _on_status(self, link: Any, header: dict[str, Any], body: bytes) -> Answer:
-        self.hear(link.peer_id, header["status"])
-        return {"status": self.status()}, b""
-
-    def lost(self, peer_id: str) -> None:
-        if peer_id in self.heard:
-            was_alive = peer_id in self.alive()
-            self._gone[peer_id], _ = self.heard.pop(peer_id)
-            self._lost_at[peer_id] = self.around.loop.time()
-            self._spawn(self._confirm_loss(peer_id, was_alive=was_alive))
-
-    async def _confirm_loss(self, peer_id: str, *, was_alive: bool) -> None:
-        await self.exchange_status(peer_id)
-        if was_alive and not self.is_linked(peer_id):
-            for on_ended in self._end_listeners:
-                on_ended(peer_id)
-
-    def maddrs(self, peer_id: str) -> list[str]:
-        return ["/ip4/127.0.0.1/tcp/1"]
-
-    def contacts(self, peer_ids: Iterable[str], *, max_maddrs: int = 8) -> list[Contact]:
-        return [Contact(peer_id=peer_id, maddrs=self.maddrs(peer_id)) for peer_id in peer_ids]
-
-    def add_contact(self, peer_id: str, maddrs: list[str], reach: str = "") -> None:
-        self.disk.known |= {peer_id} - {self.id}
-
-    def observed_maddr(self, peer_id: str) -> str | None:
-        return None
-
-    def estimated_peers(self) -> int:
-        return len(self.alive()) + 1
-
-    def keep_linked(self, peer_ids: Collection[str] | None) -> None:
-        """A small swarm keeps all links."""
-
-    def heard_of_outbound(self) -> bool:
-        return False
-
-    def add_gossip(self, contacts: Iterable[Contact], *, source: str) -> None:
-        for contact in contacts:
-            self.add_contact(contact.peer_id, contact.maddrs)
-
-    async def contact_by_id(self, peer_ids: Iterable[str], *, source: str) -> None:
-        self.disk.known |= set(peer_ids) - {self.id}
 
 
 def _saved(state: GlobalState) -> GlobalState:
