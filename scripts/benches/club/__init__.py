@@ -1,0 +1,1 @@
+"""Friends with different hours, who pass the model on."""
