@@ -2,12 +2,13 @@
 
 Each friend has one minute of a "day". They join in their first minute. The third stops her peer when her minute is
 over, and starts it shortly before the next. The second is off for all of the second day. Steps sleep, so that the run
-ends in the last minute (hooks/sitecustomize.py).
+does not end before the last minute (hooks/sitecustomize.py).
 
 A peer's *own start* is the time in which it imports its libraries and joins, less its waits for friends and its
 download. If it has to start twice within its minute, only the last start counts as its own.
 
-With `--alone SEED`, one peer trains the same tokens without a pause. Each export is scored on 1,000 other rows.
+With `--alone SEED`, one peer trains as many tokens of the same schedule without a pause.
+Each export is scored on 1,000 other rows.
 """
 
 import argparse
@@ -164,7 +165,8 @@ def run(options: argparse.Namespace, folder: Path) -> dict[str, Any]:
         if options.alone is None:
             last = club.play(start_options(folder, options.tokens, seed=0))
         else:
-            last = swarm.start_peer(*start_options(folder, options.tokens, options.alone), *OPTIONS)
+            until = ["--until-tokens", str(options.until or options.tokens)]
+            last = swarm.start_peer(*start_options(folder, options.tokens, options.alone), *until, *OPTIONS)
             swarm.wait_for(lambda: "left" in last.newest, timeout_s=10 * WAIT_S, what="the end of the run")
         records = [json.loads(line) for line in log.read_text().splitlines()]
         if club.turns:
@@ -190,6 +192,7 @@ def main() -> None:
     parser.add_argument("--days", type=int, default=3)
     parser.add_argument("--tokens", type=int, default=100_000)
     parser.add_argument("--alone", type=int, metavar="SEED", help="train with one peer and this seed instead")
+    parser.add_argument("--until", type=int, metavar="N", help="with --alone: the tokens that the club has reached")
     options = parser.parse_args()
     options.folder.mkdir(parents=True)
     print(json.dumps(run(options, options.folder.resolve())))
