@@ -122,6 +122,13 @@ def test_a_friend_who_takes_over_goes_on_with_the_data_and_the_schedule(folder, 
 
 
 @pytest.mark.nightly
+def test_an_owner_without_the_correction_passes_over_what_the_friend_has_read(folder, mailbox):
+    line = first_turn(folder, mailbox, 100)
+    Script(folder / "friend", join=line, divides=True).train(200)
+    assert Script(folder / "owner", rendezvous=mailbox).train().trained == [*range(15), *range(300, 385)]
+
+
+@pytest.mark.nightly
 def test_turns_that_are_shorter_than_an_epoch_need_its_length(folder, mailbox):
     line = first_turn(folder, mailbox, 150, epochs=2)
     with pytest.raises(ConfigError, match="pass steps_per_epoch"):

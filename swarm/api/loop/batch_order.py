@@ -50,7 +50,7 @@ class FirstRows:
         self._salt = salt
         self._inputs: list[list[int]] = []
         self._labels: list[int] = []
-        self._module: nn.Module | None = None
+        self._hooks: dict[nn.Module, contextlib.ExitStack] = {}
         self._largest_first: list[int] = []
         self._first_row = torch.empty(0)
         self._is_first_step = True
@@ -61,12 +61,15 @@ class FirstRows:
         return [list(track) for track in (*self._inputs, self._labels)]
 
     def watch(self, model: nn.Module, hooks: contextlib.ExitStack) -> None:
-        """Add hooks to the model and to its trained part, since a script may call only that."""
+        """Add hooks to the model and to its main parts, since a script may call only those. The first module that it
+        trains keeps them, until `hooks` closes."""
+        trained = trained_module(model)
         before, after = _UncopiedHook(self._note_inputs), _UncopiedHook(self._note_output)
-        for module in {model, trained_module(model)}:
+        for module in {model, trained, *trained.children()}:
+            own = self._hooks[module] = hooks.enter_context(contextlib.ExitStack())
             with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
-                hooks.enter_context(module.register_forward_pre_hook(before, with_kwargs=True))
-                hooks.enter_context(module.register_forward_hook(after))
+                own.enter_context(module.register_forward_pre_hook(before, with_kwargs=True))
+                own.enter_context(module.register_forward_hook(after))
 
     def note_step(self) -> None:
         self._is_first_step = False
@@ -76,14 +79,11 @@ class FirstRows:
         self.has_come_round = bool(self._is_repeated)
 
     def _note_inputs(self, module: nn.Module, args: Any, kwargs: Any) -> None:
-        if not torch.is_grad_enabled() or self._module not in (None, module):
+        if not torch.is_grad_enabled():
             return
         inputs = [one.detach() for one in tree_leaves((args, kwargs)) if _is_batch(one)]
-        if self._module is None and inputs:
-            self._module = module
-            self._largest_first = sorted(range(len(inputs)), key=lambda at: -inputs[at].nbytes)[: MAX_TRACKS - 1]
-            self._inputs = [[] for _ in self._largest_first]
-            self._first_row = _rows(inputs[self._largest_first[0]])[0].clone()
+        if inputs and not self.passes:
+            self._begin(module, inputs)
         if not inputs or len(inputs) <= max(self._largest_first):
             return
         batches = [_rows(inputs[at]) for at in self._largest_first]
@@ -94,10 +94,15 @@ class FirstRows:
         if not (self._is_first_step or self.has_come_round):
             self._is_repeated = self._is_repeated | _contains(batches[0], self._first_row)
 
+    def _begin(self, module: nn.Module, inputs: list[torch.Tensor]) -> None:
+        for other in self._hooks.keys() - {module}:
+            self._hooks[other].close()
+        self._largest_first = sorted(range(len(inputs)), key=lambda at: -inputs[at].nbytes)[: MAX_TRACKS - 1]
+        self._inputs = [[] for _ in self._largest_first]
+        self._first_row = _rows(inputs[self._largest_first[0]])[0].clone()
+
     def _note_output(self, module: nn.Module, args: Any, output: Any) -> None:
-        if module is not self._module or self.passes > MAX_PASSES:
-            return
-        if can_be_probed(output) and output.dim() == 2:
+        if self.passes <= MAX_PASSES and can_be_probed(output) and output.dim() == 2:
             output.register_hook(partial(self._note_labels, self.passes))
 
     def _note_labels(self, passes: int, gradient: torch.Tensor) -> None:

@@ -39,6 +39,9 @@ class BatchOrder(Strict):
     steps: Annotated[int, Field(ge=0, le=MAX_TOKENS)]
     """The steps of its loop so far"""
     has_come_round: bool = False
+    """Whether the loop has begun a second pass over its data"""
+    is_divided: bool = False
+    """Whether it reads only its share (batch_share.py)"""
 
     @property
     def passes(self) -> int:
@@ -113,4 +116,6 @@ class LoopNotes:
             await asyncio.to_thread(self.add, records.parse(Notes, frames.parse_json(bytes(content))))
 
     def _content(self) -> bytes:
-        return self.known.model_dump_json().encode()
+        """Hashes of rows tell a little about the data, so they are sent only if others would use them."""
+        notes = self.known if self._run.trusts(self._network.peer_id) else Notes()
+        return notes.model_dump_json().encode()

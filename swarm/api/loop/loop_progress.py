@@ -56,6 +56,7 @@ class LoopProgress:
         self._share: BatchShare | None = None
         self._next_compared = FIRST_COMPARED_PASSES
         self._order: BatchOrder | None = None
+        self._has_published_epochs = False
         self._restored = 0
         self._start = 0
         self._taken = 0
@@ -127,8 +128,10 @@ class LoopProgress:
         me = self._participant.network.peer_id
         tracks = [track[: self._next_compared] for track in self._rows.tracks]
         self._next_compared *= 2
-        order = BatchOrder(peer_id=me, start=self._start, tracks=tracks, steps=self._taken)
-        if self._share is None:
+        order = BatchOrder(
+            peer_id=me, start=self._start, tracks=tracks, steps=self._taken, is_divided=self._share is not None
+        )
+        if not order.is_divided:
             self._refuse_order_of_others(order)
             self._skip_own_earlier_batches(order)
         self._order = order
@@ -141,16 +144,19 @@ class LoopProgress:
                 raise SameBatches(
                     "this script reads the same batches as another peer of its run",
                     why="their order is fixed, so the run would be complete before its data has been read",
-                    do="loop over optimizer.batches(loader), or shuffle the data with the seed optimizer.seed",
+                    do="loop over optimizer.batches(loader) in all scripts, or shuffle the data with optimizer.seed",
                 )
 
     def _skip_own_earlier_batches(self, own: BatchOrder) -> None:
         """A script without checkpoints of its own begins its data again. That loses nothing once it has read all."""
-        earlier = [one for one in self._notes.known.orders if one.peer_id == own.peer_id and one.start < own.start]
+        orders = self._notes.known.orders
+        earlier = [one for one in orders if one.peer_id == own.peer_id and one.start < own.start]
         same = [one for one in earlier if is_same_order(own.tracks[0], one.tracks[0])]
         if not same or self._restored or self._read_before or any(one.has_come_round for one in same):
             return
-        self._read_before = max(one.steps for one in same)
+        # A friend who divides the data has gone on from there.
+        is_continued = any(one.is_divided for one in orders)
+        self._read_before = own.start if is_continued else min(own.start, max(one.steps for one in same))
         if self._read_before > self._taken:
             self._messages.skipping(self._read_before)
 
@@ -163,7 +169,8 @@ class LoopProgress:
         schedule.observe(place, is_regular=not (was_skipped or share.has_skipped_pass))
         schedule.noted_epochs = self._notes.known.epochs.get(schedule.name)
         epochs = schedule.epochs
-        if epochs is not None and (schedule.noted_epochs is None or bool(epochs) != bool(schedule.noted_epochs)):
+        if epochs is not None and epochs != schedule.noted_epochs and not self._has_published_epochs:
+            self._has_published_epochs = True
             self._notes.publish(Notes(epochs={schedule.name: epochs}))
         if schedule.lacks_epochs and 2 * position >= self._steps and self._is_shortened(position):
             raise LoopMistake(

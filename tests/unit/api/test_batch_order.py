@@ -1,9 +1,11 @@
 """Scripts with one order of batches are recognized, and `optimizer.batches` divides such an order among them."""
 
+import asyncio
 import contextlib
 import copy
 import itertools
 import pickle
+from unittest import mock
 
 import pytest
 import torch
@@ -12,7 +14,9 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from swarm.api.loop.batch_order import FirstRows, is_same_order
 from swarm.api.loop.batch_share import BatchShare, Skipping, own_interval
-from swarm.api.loop.loop_notes import MAX_BYTES, MAX_NOTES, MAX_PASSES, MAX_TRACKS, BatchOrder, Notes
+from swarm.api.loop.loop_notes import MAX_BYTES, MAX_NOTES, MAX_PASSES, MAX_TRACKS, BatchOrder, LoopNotes, Notes
+from swarm.home.entries import StoredFile
+from swarm.home.run_store import IGNORE
 from swarm.network.wire.keys import Keypair
 
 POINTS = torch.randn(2, 1024, 4, generator=torch.Generator().manual_seed(0))
@@ -81,6 +85,22 @@ def test_a_loop_has_come_round_in_its_second_epoch(shuffle):
     assert [read(loader, steps=steps).has_come_round for steps in (16, 32)] == [False, True]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["parts", "compiled", "compiled elsewhere"])
+def test_the_inputs_of_the_first_module_that_is_called_count(kind):
+    layers = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    compiled = torch.compile(layers, backend="eager", fullgraph=True)
+    watched = {"parts": nn.ModuleList(layers), "compiled": compiled, "compiled elsewhere": layers}[kind]
+    rows = FirstRows(b"run")
+    with contextlib.ExitStack() as hooks:
+        rows.watch(watched, hooks)
+        for inputs, _ in itertools.islice(DataLoader(DATA, 8), 16):
+            (layers if kind == "parts" else compiled)(inputs).sum().backward()
+    expected = [] if kind == "compiled elsewhere" else read(DataLoader(DATA, 8), steps=16).tracks[0]
+    assert rows.tracks[0] == expected
+    assert not any(module._forward_pre_hooks or module._forward_hooks for module in watched.modules())
+
+
 def test_a_copy_of_a_watched_model_does_not_need_swarm():
     model, rows = nn.Linear(4, 4), FirstRows(b"run")
     with contextlib.ExitStack() as hooks:
@@ -98,6 +118,18 @@ def test_notes_keep_the_first_orders_and_the_newest_state_of_each_within_one_mes
         notes = notes.merged(Notes(orders=[BatchOrder(peer_id=peer_id, start=start, tracks=tracks, steps=steps)]))
     assert [(one.start, one.steps) for one in notes.orders] == [(at, 500) for at in (*range(8), *range(32, 40))]
     assert len(notes.orders) == MAX_NOTES and len(notes.model_dump_json()) < MAX_BYTES
+
+
+@pytest.mark.parametrize(("me", "sender", "sends", "takes"), [(0, 1, True, False), (1, 0, False, True)])
+def test_in_an_open_run_only_the_owners_notes_travel(tmp_path, me, sender, sends, takes):
+    ids = [Keypair(bytes([number] * 32)).peer_id for number in range(2)]
+    run = mock.Mock(trusts=ids[0].__eq__)
+    network = mock.Mock(peer_id=ids[me])
+    notes = LoopNotes(run, network, StoredFile(tmp_path / "notes.json", IGNORE))
+    notes.add(Notes(epochs={"own": 1.0}))
+    answer = network.endpoint.register_handler.call_args.args[1]
+    _, sent = asyncio.run(answer(mock.Mock(peer_id=ids[sender]), {}, b'{"epochs": {"theirs": 2.0}}'))
+    assert (b"own" in sent, "theirs" in notes.known.epochs) == (sends, takes)
 
 
 def take(share, passes, *, per_step=1):
