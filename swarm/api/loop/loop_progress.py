@@ -131,7 +131,7 @@ class LoopProgress:
         order = BatchOrder(
             peer_id=me, start=self._start, tracks=tracks, steps=self._taken, is_divided=self._share is not None
         )
-        if not order.is_divided:
+        if not (order.is_divided or self._read_before):
             self._refuse_order_of_others(order)
             self._skip_own_earlier_batches(order)
         self._order = order
@@ -152,7 +152,7 @@ class LoopProgress:
         orders = self._notes.known.orders
         earlier = [one for one in orders if one.peer_id == own.peer_id and one.start < own.start]
         same = [one for one in earlier if is_same_order(own.tracks[0], one.tracks[0])]
-        if not same or self._restored or self._read_before or any(one.has_come_round for one in same):
+        if not same or self._restored or any(one.has_come_round for one in same):
             return
         # A friend who divides the data has gone on from there.
         is_continued = any(one.is_divided for one in orders)
