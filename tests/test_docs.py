@@ -51,6 +51,9 @@ def parser_of(words):
         name, arguments = words[2], words[3:]
     elif words[0] == "swarm":
         name, arguments = command_module(words[1]).__name__, words[2:]
+    elif words[:2] == ["torchrun", "--nproc-per-node"]:
+        assert (ROOT / words[3]).is_file(), f"there is no {words[3]}"
+        return None
     elif words[:2] == ["python", "scripts/wanlab"]:
         name, arguments = "wanlab.command", words[2:]
     else:

@@ -15,10 +15,10 @@ import transformers
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
-from swarm.api.loop.data_evidence import rows_digest
 from swarm.api.loop.loop_peer import LoopPeer, peer_config
 from swarm.api.optimizer import Optimizer
 from swarm.errors import ConfigError
+lazy from swarm.api.node.node_peer import NodePeer
 
 WATCH_S = 0.5
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
@@ -42,7 +42,7 @@ class TrainerCallback(transformers.TrainerCallback):
         peer_options = {key: value for key, value in options.items() if key not in _RUN_OPTIONS}
         peer_config(options.get("join"), peer_options)  # a mistake should not wait for the data to be prepared
         self._options = options
-        self._peer: LoopPeer | None = None
+        self._peer: LoopPeer | NodePeer | None = None
 
     @property
     def digest(self) -> str:
@@ -62,10 +62,10 @@ class TrainerCallback(transformers.TrainerCallback):
         options = {"steps": state.max_steps, "scheduler": scheduler if counts_steps else None, **self._options}
         wrapped = Optimizer(parts["model"], optimizer, steps_per_epoch=1, start_step=state.global_step, **options)
         peer = self._peer = wrapped._peer
-        peer.progress.own_schedule.reads_position = True  # a trainer's other kinds of scheduler follow a metric
+        peer.allow_own_schedule()  # a trainer's other kinds of scheduler follow a metric
         loop = _trainer_frame()
         if loop is not None:
-            _check_rows(peer, loop.f_locals["self"])
+            peer.check_rows(loop.f_locals["self"].train_dataset, loop.f_locals["self"].eval_dataset)
         # in place of two callbacks around the step, between which an exception would leave the weights locked
         step = getattr(optimizer.step, "local_step", optimizer.step)  # an earlier train() may have wrapped it
         optimizer.step = update_wrapper(partial(peer.step, step), step)  # with the scheduler's mark on it
@@ -100,7 +100,7 @@ class TrainerCallback(transformers.TrainerCallback):
         if control.should_training_stop:
             self._started().finish()
 
-    def _started(self) -> LoopPeer:
+    def _started(self) -> LoopPeer | NodePeer:
         if self._peer is None:
             raise ConfigError("the trainer has not joined a run yet", do="call trainer.train() first")
         return self._peer
@@ -120,7 +120,7 @@ def _reseed(sampler: Any, seed: int) -> None:
         sampler.generator.manual_seed(seed)
 
 
-def _share_batches(peer: LoopPeer, trainer: transformers.Trainer) -> None:
+def _share_batches(peer: LoopPeer | NodePeer, trainer: transformers.Trainer) -> None:
     """Make the trainer take the batches of each step from this peer's share of the epoch."""
     take = partial(type(trainer).get_batch_samples, trainer)
     shares: dict[Iterator[Any], Iterator[Any]] = {}
@@ -128,22 +128,10 @@ def _share_batches(peer: LoopPeer, trainer: transformers.Trainer) -> None:
     def get_batch_samples(epoch: Iterator[Any], *arguments: Any) -> Any:
         if epoch not in shares:
             shares.clear()
-            shares[epoch] = peer.progress.select(epoch, peer.position)
+            shares[epoch] = peer.batch_share().select(epoch)
         return take(shares[epoch], *arguments)
 
     vars(trainer)["get_batch_samples"] = get_batch_samples
-
-
-def _check_rows(peer: LoopPeer, trainer: transformers.Trainer) -> None:
-    """Raises ConfigError if the run was trained on other rows. A script without a seed may split them anew."""
-    trained = rows_digest(trainer.train_dataset)
-    held_out = rows_digest(trainer.eval_dataset)
-    try:
-        if trained is not None:
-            peer.participant.evidence.check_rows([trained, trained + (held_out or 0)])
-    except ConfigError:
-        peer.close()
-        raise
 
 
 def _trainer_frame() -> FrameType | None:
@@ -152,7 +140,7 @@ def _trainer_frame() -> FrameType | None:
     return next((frame for frame in callers if isinstance(frame.f_locals.get("self"), transformers.Trainer)), None)
 
 
-def _close_after_training(peer: LoopPeer, loop: FrameType) -> None:
+def _close_after_training(peer: LoopPeer | NodePeer, loop: FrameType) -> None:
     """A trainer does not tell its callbacks of an exception. So a thread waits until the trainer's method with the
     frame `loop` has returned, and then releases what is left."""
     trainer_thread = threading.get_ident()
@@ -169,8 +157,6 @@ def _close_after_training(peer: LoopPeer, loop: FrameType) -> None:
     def watch() -> None:
         while is_training():
             time.sleep(WATCH_S)
-        if peer.signals.has_arrived:
-            peer.end(None)
-        peer.close()
+        peer.abandon()
 
     threading.Thread(target=watch, name="trainer-watch", daemon=True).start()

@@ -8,9 +8,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.loop.loop_peer import LoopPeer, peer_config
 from swarm.api.loop.loop_run import draft_run
+from swarm.api.loop.model_parts import checked_model, is_sharded, num_ranks
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError
+lazy from swarm.api.node.node_peer import NodePeer
+lazy from swarm.api.node.roles import node_peer
 
 
 def _forwarded(name: str) -> Any:
@@ -29,8 +32,10 @@ class Optimizer(torch.optim.Optimizer):
 
     Use it as a context manager, or call `finish` after the loop.
 
+    Under `torchrun`, all ranks together are one peer. Each must create this optimizer, and call `step` and `finish`.
+
     Args:
-        model: The whole model, on one device. Parameters that require gradients and floating-point buffers are shared.
+        model: The model, on one device or divided by DDP or FSDP2. Its trained parameters and its buffers are shared.
         optimizer: Its optimizer, whose state stays local.
         steps: The optimizer steps that the loop would take alone. With friends, the run is complete after fewer.
         scheduler: A scheduler of `optimizer` that the loop steps after each step or epoch. It follows the swarm.
@@ -53,7 +58,7 @@ class Optimizer(torch.optim.Optimizer):
             `rendezvous`, `relay`, `mdns`, `no_introductions`, `max_upload`, `join_timeout_s`, `no_key` and `alone`.
 
     Raises:
-        SwarmError: The model is sharded or differs from the run's, or the run cannot be joined.
+        SwarmError: The model cannot be averaged or differs from the run's, or the run cannot be joined.
     """
 
     _step_supports_amp_scaling = False
@@ -90,7 +95,7 @@ class Optimizer(torch.optim.Optimizer):
         # the base class is not initialized, since parameter groups, state and hooks are the wrapped optimizer's
         self.optimizer: torch.optim.Optimizer = optimizer.optimizer if isinstance(optimizer, Optimizer) else optimizer
         config = peer_config(join, options)
-        tensors = SharedTensors(model, self.optimizer)
+        model = checked_model(model, self.optimizer)
         averaging = {
             "mode": method,
             "method_options": method_options or {},
@@ -100,15 +105,23 @@ class Optimizer(torch.optim.Optimizer):
             "outer_learning_rate": outer_learning_rate,
             "outer_momentum": outer_momentum,
         }
-        draft = draft_run(
-            tensors, name=run_name, steps=steps, round_steps=steps_per_round, private=private, **averaging
-        )
         if start_step is not None and (type(start_step) is not int or start_step < 0):
             raise ConfigError("start_step must be a non-negative integer", why=f"got {start_step!r}")
         if steps_per_epoch is not None and (type(steps_per_epoch) is not int or steps_per_epoch < 1):
             raise ConfigError("steps_per_epoch must be a positive integer", why=f"got {steps_per_epoch!r}")
         schedule = None if scheduler is None else SwarmSchedule(scheduler, steps, steps_per_epoch)
-        self._peer = LoopPeer(config, tensors, draft, schedule, start_step=start_step, progress=progress)
+
+        def create_peer(tensors: SharedTensors) -> LoopPeer:
+            draft = draft_run(
+                tensors, name=run_name, steps=steps, round_steps=steps_per_round, private=private, **averaging
+            )
+            return LoopPeer(config, tensors, draft, schedule, start_step=start_step, progress=progress)
+
+        self._peer: LoopPeer | NodePeer
+        if num_ranks() > 1 or any(map(is_sharded, model.parameters())):
+            self._peer = node_peer(model, self.optimizer, config, schedule, create_peer)
+        else:
+            self._peer = create_peer(SharedTensors(model, self.optimizer))
         self._peer.join()
 
     def step(  # type: ignore[override]
@@ -139,7 +152,12 @@ class Optimizer(torch.optim.Optimizer):
         It skips what the run has read and what friends are reading, and ends when this peer has finished. Call it for
         each epoch, with the training data only. Alone, a script gets all batches.
         """
-        return self._peer.batches(loader)
+        if self.is_finished:
+            return
+        for batch in self._peer.batch_share().select(loader):
+            yield batch
+            if self.is_finished:
+                return
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave the run, and load its newest weights into the model. Safe to call twice.
@@ -163,7 +181,7 @@ class Optimizer(torch.optim.Optimizer):
         """How far the swarm is, from 0 to `steps`, including an estimate of the steps that await a round.
 
         A script that sets its learning rate without a scheduler must compute it from this."""
-        self._peer.progress.own_schedule.reads_position = True
+        self._peer.allow_own_schedule()
         return self._peer.position
 
     @property

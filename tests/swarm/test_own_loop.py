@@ -406,10 +406,10 @@ def test_a_trainer_stays_in_its_run_while_its_data_loader_yields():
 
         def train(self):
             _close_after_training(peer, sys._getframe())
-            wait_until(lambda: not stacks or peer.close.called, timeout_s=30, what="a look at each stack")
+            wait_until(lambda: not stacks or peer.abandon.called, timeout_s=30, what="a look at each stack")
             time.sleep(0.2)
-            assert not peer.close.called
+            assert not peer.abandon.called
 
     with mock.patch.object(sys, "_current_frames", lambda: stacks.pop() if stacks else real_stacks()):
         Trainer().train()
-        wait_until(lambda: peer.close.called, timeout_s=30, what="the end")
+        wait_until(lambda: peer.abandon.called, timeout_s=30, what="the end")

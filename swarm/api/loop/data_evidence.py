@@ -24,6 +24,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
+from swarm.api.loop.model_parts import local_part
 from swarm.errors import ConfigError
 from swarm.home.run_store import RunStore
 
@@ -133,7 +134,8 @@ class GradientSizes:
 class DataEvidence:
     """Collects the evidence during a start, and compares it with the stored one. Use it on the training thread."""
 
-    def __init__(self, store: RunStore, *, is_resumed: bool) -> None:
+    def __init__(self, store: RunStore, *, is_resumed: bool, ranks: int = 1) -> None:
+        self._ranks = ranks
         self._file = store.data_evidence
         self._run_id = store.run_id
         self._stored = (self._file.read(_parse) if is_resumed else None) or {}
@@ -141,6 +143,7 @@ class DataEvidence:
         """Whether the data may still turn out to be other data"""
         self._may_compare_sizes = self._is_open
         self._first: FirstBatch | None = None
+        self._is_first_step = True
         self._gradients = GradientSizes()
         self._hooks = contextlib.ExitStack()
         self._random_state: torch.Tensor | None = None
@@ -148,17 +151,23 @@ class DataEvidence:
 
     def watch(self, model: nn.Module) -> None:
         """Add hooks to the model, until `close`. The gradient of its last matrix shows best how well it fits."""
-        self._first = FirstBatch(trained_module(model), self._stored if self._is_open else {})
-        self._hooks.callback(self._first.close)
+        if self._ranks == 1:  # Otherwise the gradients of the other ranks would hide what the first batch shows.
+            self._first = FirstBatch(trained_module(model), self._stored if self._is_open else {})
+            self._hooks.callback(self._first.close)
         trained = [one for one in model.parameters() if one.requires_grad]
         last: Any = max(reversed(trained), key=lambda one: one.dim() > 1)
         self._hooks.enter_context(last.register_post_accumulate_grad_hook(self._gradients.note_backward))
+        division = torch.tensor([self._ranks, last.numel() - local_part(last).numel()])
+        if not division.equal(self._stored.get("division", torch.tensor([1, 0]))):
+            # The gradients of another batch size, or of another shard, are not comparable.
+            self._stored |= {"division": division, "sizes": torch.empty(0)}
 
     @property
     def needs_first_draw(self) -> bool:
         """Whether the first batch should be drawn with the script's own seed, to be the same as before. Not if nothing
         was drawn after it: a shuffled loader was then still in its first epoch, and would repeat its order."""
-        return self._is_open and "output" in self._stored and bool(self._stored.get("draws_again", False))
+        has_first_batch = self._is_open and self._ranks == 1 and "output" in self._stored
+        return has_first_batch and bool(self._stored.get("draws_again", False))
 
     def accept(self) -> None:
         """Stop looking for evidence of other data. The script has restored a checkpoint, and so means to continue,
@@ -184,9 +193,11 @@ class DataEvidence:
         ConfigError."""
         first = self._first
         self._first = None
+        if self._is_first_step:
+            self._is_first_step = False
+            self._random_state = torch.get_rng_state()
         if first is not None:
             first.close()
-            self._random_state = torch.get_rng_state()
             if "gradient" in first.noted and "gradient" not in self._stored:
                 self._stored |= first.noted
             elif self._is_open and not has_local_weights and (is_same := first.has_same_targets()) is not None:
@@ -296,7 +307,7 @@ def _random_state(device: torch.device) -> torch.Tensor:
 
 def _gradient_norm(parameter: torch.Tensor) -> torch.Tensor:
     assert parameter.grad is not None
-    gradient = parameter.grad.detach()
+    gradient = local_part(parameter.grad).detach()
     values = gradient.coalesce().values() if gradient.is_sparse else gradient
     norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=torch.promote_types(values.dtype, torch.float32))
     return norm.float()

@@ -24,11 +24,16 @@ BF16_SPACING, FP16_SUBNORMAL_SPACING = 2**-7, 2**-24
 SAMPLE_DEADLINE_S, SAMPLE_SENDERS = 60.0, 8
 
 
+def sample_stride(numel: int) -> int:
+    """Return the distance between the sampled values of a tensor. The sample of a sample is that sample."""
+    return max(1, numel // FROZEN_SAMPLE_VALUES)
+
+
 class FrozenSample:
     def __init__(self, parameters: Mapping[str, torch.Tensor]) -> None:
         self._values = {}
         for name, parameter in sorted(parameters.items()):
-            sample = parameter.detach().flatten()[:: max(1, parameter.numel() // FROZEN_SAMPLE_VALUES)]
+            sample = parameter.detach().flatten()[:: sample_stride(parameter.numel())]
             self._values[name.encode()] = sample.to("cpu", torch.bfloat16).float().numpy()
         self.content = b"".join(name + values.tobytes() for name, values in self._values.items())
         self.digest = _digest(self.content)

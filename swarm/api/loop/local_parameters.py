@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import safetensors.torch
-from torch import nn
 
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError, NetworkError, StateError
@@ -33,7 +32,7 @@ class LocalParameters:
         self.file = store.local_parameters.path
         self._tensors = tensors
         self._bus = bus
-        self._changed: dict[str, nn.Parameter] = {}
+        self._changed: set[str] = set()
         self._trained = ""
         """The name of one of them that was unfrozen, even if it is frozen again"""
 
@@ -42,7 +41,7 @@ class LocalParameters:
         models would differ."""
         tensors = self._tensors
         names = tensors.stepped_unshared() + (tensors.changed_unshared() if compare_values else [])
-        new = {name: tensors.unshared[name] for name in names if name not in self._changed}
+        new = set(names) - self._changed
         self._trained = self._trained or next((name for name in names if tensors.unshared[name].requires_grad), "")
         if self._trained and not is_alone():
             raise _not_shared(self._trained)
@@ -67,17 +66,18 @@ class LocalParameters:
         network.endpoint.register_handler("unshared_parameter", answer, rate=CallRate(0.1, burst=8))
 
     def save(self) -> None:
-        values = {name: one.detach().to("cpu", copy=True).contiguous() for name, one in self._changed.items()}
-        if values:
+        if values := self._tensors.read_unshared(self._changed):
             write_soon(self.file, safetensors.torch.save(values, {"trained": self._trained}))
 
     def load(self, *, keep_values: bool) -> None:
         """Restore the stored parameters. `keep_values`: the script has restored newer ones itself."""
         with contextlib.suppress(FileNotFoundError), self._open() as file:
             self._trained, names = file.metadata()["trained"], file.keys()
-            self._changed = {name: self._tensors.unshared[name] for name in names}
+            if unknown := set(names) - self._tensors.unshared.keys():
+                raise KeyError(min(unknown))
+            self._changed = set(names)
             for name in [] if keep_values else names:
-                self._changed[name].detach().copy_(file.get_tensor(name))
+                self._tensors.write_unshared({name: file.get_tensor(name)})
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[Any]:

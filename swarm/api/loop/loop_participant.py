@@ -5,14 +5,14 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-import torch
-
 from swarm.api.loop.data_evidence import DataEvidence
 from swarm.api.loop.frozen_sample import check_and_share
 from swarm.api.loop.local_parameters import LocalParameters, check_shared
 from swarm.api.loop.loop_notes import LoopNotes
-from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY, check_same_model, new_run, stored_run
+from swarm.api.loop.loop_run import RUN_KEY, check_same_model, checkpoint_step, new_run, stored_run
+from swarm.api.loop.schedule import scaled_rate
 from swarm.api.loop.shared_tensors import SharedTensors
+from swarm.api.loop.weight_copies import WeightCopies
 from swarm.averaging.averager import Averager
 from swarm.averaging.run_view import RunView
 from swarm.averaging.state import outer_step
@@ -35,40 +35,6 @@ from swarm.train.optim.adamw import ramp
 POLL_S = 0.05
 MAX_RATE_RATIO = 3.0
 """A peer whose learning rate differs more from the run's is warned"""
-MAX_COPY_DISTANCE = 0.1
-"""as a share of the parameter's norm"""
-FEWEST_COMPARED_VALUES = 16
-
-
-class WeightCopies:
-    """Copies of the weights in an optimizer's state, such as float32 master weights. They have to move with each round,
-    or the next step would undo it.
-
-    Create it before a round writes. Copies are recognized by the largest parameter, to rule out chance."""
-
-    @torch.no_grad()
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        states = {one: state for one, state in optimizer.state.items() if torch.is_tensor(one) and state}
-        largest = max(states, key=torch.numel, default=torch.empty(0))
-        keys = [key for key, value in states.get(largest, {}).items() if _is_copy(value, largest)]
-        self._copies = [
-            (state[key], one, one.clone())
-            for one, state in states.items()
-            for key in keys
-            if state.get(key) is not None
-        ]
-
-    @torch.no_grad()
-    def follow(self) -> None:
-        for copy, parameter, before in self._copies:
-            copy.add_((parameter - before).to(copy.device))
-
-
-def _is_copy(value: object, parameter: torch.Tensor) -> bool:
-    if not (type(value) is torch.Tensor and value.is_floating_point() and value.shape == parameter.shape):
-        return False
-    distance = (parameter - value.to(parameter)).norm()
-    return value.numel() >= FEWEST_COMPARED_VALUES and bool(distance < MAX_COPY_DISTANCE * parameter.norm())
 
 
 class LoopParticipant(BaseParticipant):
@@ -92,12 +58,18 @@ class LoopParticipant(BaseParticipant):
     ) -> None:
         self.meter = TrainingMeter()
         self._tensors, self._optimizer, self._draft = tensors, tensors.optimizer, draft
+        self.steps = round(draft.train.steps)
+        """The length of the run in this script's steps"""
+        self.rate_factor = 1.0
+        """The factor on the learning rate of the step that is under way"""
+        self.unread_batches = 0
+        """The batches whose steps are in a sharded model, but not yet in the weights that rounds read"""
         self._starts = tensors.initial_states(outer_step.num_buffers(draft))
         self.script_weights = list(self._starts.values())
         """what the script has loaded into the model; kept until its first step"""
         group = self._optimizer.param_groups[0]
         # an optimizer that has completed its run is being used for another one
-        self._restored_id = group.get(RUN_KEY) if group.get(STEP_KEY, 0) < draft.train.total_tokens else None
+        self._restored_id = group.get(RUN_KEY) if checkpoint_step(group, self.steps) < self.steps else None
         self.is_resumed, self._discards = False, 0
         self._copies: WeightCopies | None = None
         """None unless a round has written to the weights since the last `apply_rounds`"""
@@ -134,7 +106,7 @@ class LoopParticipant(BaseParticipant):
         assert self.run.loop is not None and self.run.access is not None
         self.local = LocalParameters(tensors, self.entry.store, self.bus)
         self.local.serve(self.network)
-        self.evidence = DataEvidence(self.entry.store, is_resumed=self.is_resumed)
+        self.evidence = DataEvidence(self.entry.store, is_resumed=self.is_resumed, ranks=tensors.ranks)
         self.notes = LoopNotes(self.run, self.network, self.entry.store.loop_notes)
         check_shared(self.network, self.run.access.owner or "")
         is_restored = self._optimizer.param_groups[0].get(RUN_KEY) == self.run.run_id
@@ -179,7 +151,7 @@ class LoopParticipant(BaseParticipant):
         if was_loaded:
             self._tensors.read_model()
             self.script_weights = list(self._tensors.initial_states().values())
-        ahead = step * self.rounds.total_tokens() // self._draft.train.total_tokens - self.trained_steps()
+        ahead = step * self.rounds.total_tokens() // self.steps - self.trained_steps()
         self._steps_since_restart = 0 if ahead < 0 and not (step or self._optimizer.state) else None
         leads = ahead >= 0 and not (self.others_train() or self.is_complete())
         self.local.load(keep_values=leads)
@@ -201,37 +173,40 @@ class LoopParticipant(BaseParticipant):
     @contextlib.contextmanager
     def stepping(self) -> Iterator[None]:
         """Wraps an optimizer step. Afterwards the model receives what rounds have changed."""
-        with self._scaled_rate(), _holding(map(self.rounds.weights_lock, self.rounds.held())):
+        self.rate_factor = self._next_rate_factor()
+        with scaled_rate(self._optimizer, self.rate_factor), self._weights_locked():
             yield
-            self._tensors.read_model()
-            self.rounds.trained(1)
+            self.unread_batches += self._tensors.ranks
+            if self._tensors.is_read_due():
+                self.read_steps()
         self.check_data(is_last=self.awaits_last_round())
-        self.meter.count(1)
+        self.meter.count(self._tensors.ranks)
         self.apply_rounds()
+
+    def read_steps(self) -> None:
+        """Let rounds see all steps that the model has taken, and count them."""
+        if self.unread_batches:
+            with self._weights_locked():
+                batches, self.unread_batches = self.unread_batches, 0
+                if self._tensors.read_model():
+                    self.rounds.trained(batches)
+
+    def _weights_locked(self) -> contextlib.AbstractContextManager[None]:
+        return _holding(map(self.rounds.weights_lock, self.rounds.held()))
 
     def check_data(self, *, is_last: bool) -> None:
         """Compare the script's data with that of its run. Raises ConfigError if the gradients of this step show that
         the script has other data than its run."""
         self.evidence.check_step(is_last=is_last, has_local_weights=self.local.has_changed)
 
-    @contextlib.contextmanager
-    def _scaled_rate(self) -> Iterator[None]:
+    def _next_rate_factor(self) -> float:
         """Several peers take longer steps (averaging/state/scaling.py), and the owner may change the rate. The first
         steps of a new optimizer on trained weights are shorter, while it estimates its moments."""
         factor = self._schedule.learning_rate() / self.run.train.learning_rate
         if self._steps_since_restart is not None:
             self._steps_since_restart += 1
             factor *= ramp(self._steps_since_restart, self.run.train.ramp_steps)
-        groups = [group for group in self._optimizer.param_groups if factor != 1 and group.get("lr") is not None]
-        rates = [(group, group["lr"], group["lr"] * factor) for group in groups]
-        try:
-            for group, _, scaled in rates:
-                group["lr"] = scaled
-            yield
-        finally:
-            for group, rate, scaled in rates:
-                if group["lr"] is scaled:  # else the optimizer or its closure has set a new one
-                    group["lr"] = rate
+        return factor
 
     def apply_rounds(self, *, wait_s: float = 0.0) -> None:
         """Write to the model what rounds have changed. The model must be unchanged since the last step."""
@@ -239,17 +214,16 @@ class LoopParticipant(BaseParticipant):
         self.check_accepted()
         if self._copies is None:
             return
-        self._tensors.write_model()
-        self._copies.follow()
+        discards = sum(ledger.num_discards for ledger in self.rounds.ledgers().values())
+        self._tensors.write_round(self._copies, clears_state=discards != self._discards)
         self._copies = None
-        if (discards := sum(ledger.num_discards for ledger in self.rounds.ledgers().values())) != self._discards:
+        if discards != self._discards:
             self._discards, self._steps_since_restart = discards, 0
-            self._optimizer.state.clear()  # its moments belong to weights that were discarded
 
     def discard_if_diverged(self) -> None:
         """Discard the drift if a weight is not finite. No round accepts weights that are not finite, so this peer would
         never contribute again."""
-        if not all(bool(one.detach().sum(dtype=torch.float32).isfinite()) for one in self._tensors.parameters.values()):
+        if not self._tensors.are_finite():
             self.bus.emit(Warning("training has diverged: weights are not finite. Continuing from the swarm's weights"))
             self.discard_steps()
 
@@ -258,6 +232,7 @@ class LoopParticipant(BaseParticipant):
         self._discard(Ledger.discard_drift)
 
     def _discard(self, discard: Callable[[Ledger], object]) -> None:
+        self.read_steps()
         for ledger in self.rounds.ledgers().values():
             discard(ledger)
             ledger.write_pending_updates()
@@ -292,12 +267,14 @@ class LoopParticipant(BaseParticipant):
 
     def before_write(self, fragment: int) -> None:
         """Remember the weights before a round changes them, so that their copies can follow."""
+        self.read_steps()
         self._copies = self._copies or WeightCopies(self._optimizer)
 
     def trained_steps(self) -> int:
         """The run's committed steps, and this peer's pending ones."""
         with self.locked():
-            return min(ledger.state.tokens + ledger.pending_tokens for ledger in self.rounds.ledgers().values())
+            counted = min(ledger.state.tokens + ledger.pending_tokens for ledger in self.rounds.ledgers().values())
+        return counted + self.unread_batches
 
     def awaits_last_round(self) -> bool:
         """Whether the steps that this peer has taken complete the run, once they are committed."""
@@ -307,6 +284,7 @@ class LoopParticipant(BaseParticipant):
         """Follow the rounds without training, at most until it is time to leave."""
         deadline = time.monotonic() + timeout_s
         while condition() and self.leave_reason() is None and time.monotonic() < deadline:
+            self.read_steps()
             self.apply_rounds(wait_s=POLL_S)
 
     def is_alone(self) -> bool:

@@ -10,7 +10,7 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,9 +19,11 @@ import numpy as np
 import torch
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
+from swarm.api.loop.batch_share import BatchShare
+from swarm.api.loop.data_evidence import rows_digest
 from swarm.api.loop.loop_participant import POLL_S, LoopParticipant
 from swarm.api.loop.loop_progress import LoopMistake, LoopProgress, SameBatches
-from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY
+from swarm.api.loop.loop_run import LENGTH_KEY, RUN_KEY, STEP_KEY, checkpoint_step
 from swarm.api.loop.messages import Messages, complete_error, replaced_error
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.script_signals import ScriptSignals
@@ -153,7 +155,7 @@ class LoopPeer:
         self._schedule = schedule
         self.is_finished = False
         self._closing = threading.RLock()
-        self._steps = draft.train.total_tokens
+        self._steps = round(draft.train.steps)
         self._is_asked_to_stop = False
         self._is_saved = False
         self._is_seed_due = True
@@ -196,11 +198,20 @@ class LoopPeer:
                 self.finish()
             elif self.participant.is_resumed and self._group.get(RUN_KEY) != self.participant.run.run_id:
                 self._messages.resumed(self.participant.run.run_id)
+            self._warn_if_too_few_ranks()
             evidence.watch(self._tensors.model)  # also after a complete run, which may have been for other data
             self._stack.callback(evidence.close)
         except BaseException:
             self.close()
             raise
+
+    def _warn_if_too_few_ranks(self) -> None:
+        participant, ranks = self.participant, self._tensors.ranks
+        if self.is_finished or participant.others_train() or participant.run.train.batch_sequences <= ranks:
+            return
+        needed = math.ceil((participant.rounds.total_tokens() - participant.trained_steps()) / ranks)
+        if needed > self._steps:
+            self._messages.too_few_ranks(participant.run.train.batch_sequences, needed)
 
     def _open(self, config: PeerConfig, draft: RunConfig) -> LoopParticipant:
         home = self._stack.enter_context(Home.open(config.home))
@@ -227,7 +238,7 @@ class LoopPeer:
         """Continue from the step of the script's own checkpoint, which is 0 if it has restored none."""
         self._group, step = self._tensors.optimizer.param_groups[0], self._start_step
         if self._group.get(RUN_KEY) == self.participant.run.run_id:
-            step = self._group[STEP_KEY]
+            step = checkpoint_step(self._group, self._steps)
         elif step is None and self._schedule is not None:
             step = self._schedule.own_steps()
         step = step if step and step < self._steps else 0
@@ -261,22 +272,30 @@ class LoopPeer:
         """How far the swarm is, in this script's `steps`."""
         view = self.participant.outcome
         with self.participant.locked():
-            return min(self._steps, view.estimated_tokens() * self._steps // view.total_tokens())
+            batches = view.estimated_tokens() + self.participant.unread_batches
+            return min(self._steps, batches * self._steps // view.total_tokens())
+
+    def allow_own_schedule(self) -> None:
+        """Record that a learning rate which the script sets does not follow the loop's own count."""
+        self.progress.own_schedule.reads_position = True
 
     def invite(self, uses: int) -> str:
-        until = time.time() + 7 * DURATIONS["d"]
-        return shortened(invite_line(self.participant.home, self.participant.run, until=until, uses=uses).command)
+        return invitation(self.participant.home, self.participant.run, uses)
 
-    def batches[T](self, loader: Iterable[T]) -> Iterator[T]:
-        """Yield this peer's share of one pass over the loader, until the peer has finished."""
-        if self.is_finished:
-            return
-        if self.participant.script_weights:
+    def batch_share(self) -> BatchShare:
+        """Return what divides a loader's batches among the peers."""
+        if self.participant.script_weights and not self.is_finished:
             self._before_first_step()
-        for batch in self.progress.select(loader, self.position):
-            yield batch
-            if self.is_finished:
-                return
+        return self.progress.batch_share(self.position)
+
+    def check_rows(self, trained: object, held_out: object) -> None:
+        """Raises ConfigError if the run was trained on other rows. A script without a seed may split them anew."""
+        try:
+            if (digest := rows_digest(trained)) is not None:
+                self.participant.evidence.check_rows([digest, digest + (rows_digest(held_out) or 0)])
+        except ConfigError:
+            self.close()
+            raise
 
     def step[T](
         self,
@@ -343,7 +362,8 @@ class LoopPeer:
         participant = self.participant
         now = time.monotonic()
         is_last = participant.awaits_last_round()
-        reads_values = is_last or participant.meter.tokens.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
+        steps = participant.meter.tokens // self._tensors.ranks
+        reads_values = is_last or steps.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
         participant.local.check(compare_values=reads_values, is_alone=participant.is_alone)
         if reads_values:
             participant.discard_if_diverged()
@@ -353,7 +373,8 @@ class LoopPeer:
             self._poll()
         position = self.position
         self.progress.after_step(position)
-        self._tensors.optimizer.param_groups[0].update({RUN_KEY: participant.run.run_id, STEP_KEY: position})
+        group = self._tensors.optimizer.param_groups[0]
+        group.update({RUN_KEY: participant.run.run_id, STEP_KEY: position, LENGTH_KEY: self._steps})
         self._writes = self._tensors.num_writes()
 
     def record_loss(self, loss: torch.Tensor | float | None) -> None:
@@ -384,8 +405,11 @@ class LoopPeer:
         participant = self.participant
         was_edited = self._tensors.num_writes() != self._writes
         try:
+            participant.read_steps()
             participant.discard_if_diverged()
-            if wait:
+            if is_outrun := self._is_outrun():
+                self._messages.waiting_for_end()
+            if wait or is_outrun:
                 participant.rounds.begin_leaving()  # its last steps go into a round now
                 participant.wait_while(self._waits_for_others, timeout_s=math.inf)
             participant.stop_and_save()
@@ -409,6 +433,15 @@ class LoopPeer:
         if not is_complete:
             self._messages.left(participant.outcome)
 
+    def _is_outrun(self) -> bool:
+        """Return whether the loop has ended only because the run counts the steps of a larger node. A friend with the
+        same script expects the final weights all the same."""
+        train = self.participant.run.train
+        is_smaller = train.steps == self._steps and train.batch_sequences > self._tensors.ranks
+        if not is_smaller or self.signals.has_arrived or self.participant.is_complete():
+            return False
+        return self.progress.is_at_last_step and self._waits_for_others()
+
     def _waits_for_others(self) -> bool:
         return self.participant.others_train() and not self._must_leave()
 
@@ -424,9 +457,20 @@ class LoopPeer:
     def end(self, error: BaseException | None) -> None:
         """Leave the run. After an error the weights may be unsound, so they go into no further round."""
         with self.signals.deferred(), self._closing:  # the callback's thread may be about to close it
-            if error is None or isinstance(error, KeyboardInterrupt | SystemExit):
+            if error is None or isinstance(error, KeyboardInterrupt | SystemExit) or self.signals.is_pending:
                 self.finish()
             self.close()
+
+    def abandon(self) -> None:
+        """Leave the run after a loop that has ended for an unknown reason. Any thread may call it."""
+        if self.signals.has_arrived:
+            self.end(None)
+        self.close()
+
+
+def invitation(home: Home, run: RunConfig, uses: int) -> str:
+    until = time.time() + 7 * DURATIONS["d"]
+    return shortened(invite_line(home, run, until=until, uses=uses).command)
 
 
 def peer_config(join: str | None, options: Mapping[str, Any]) -> PeerConfig:

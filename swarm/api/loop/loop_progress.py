@@ -6,7 +6,6 @@ instead of the loop's own count. Where swarm can see to that, it does. Otherwise
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator
 
 from swarm.api.loop.batch_order import FirstRows, is_same_order
 from swarm.api.loop.batch_share import BatchShare, Skipping, own_interval
@@ -74,11 +73,18 @@ class LoopProgress:
         self._start = position
         self._restored = restored
 
-    def select[T](self, batches: Iterable[T], position: int) -> Iterator[T]:
-        """Yield this peer's share of one pass over a loader."""
-        self._share = self._share or BatchShare()
-        self._share.skipping = self._skipping(position)
-        return self._share.select(batches)
+    def batch_share(self, position: int) -> BatchShare:
+        """Return this peer's share of the batches, which each later step keeps up to date."""
+        if self._share is None:
+            self._share = BatchShare()
+            self._share.skipping = self._skipping(position)
+        return self._share
+
+    @property
+    def is_at_last_step(self) -> bool:
+        """Whether the loop has taken or skipped exactly its `steps`."""
+        skipped = round(self._share.skipped_steps) if self._share else 0
+        return self._restored + self._taken + skipped == self._steps
 
     def before_step(self, position: int) -> bool:
         """Set the learning rate, and return whether the step has a batch that is worth training on.
@@ -117,7 +123,9 @@ class LoopProgress:
     def _skipping(self, position: int) -> Skipping:
         participant = self._participant
         behind = self._steps_of_others(position)
-        spare = SPARE_ROUNDS * participant.run.averaging.tokens_per_round * position / self._steps
+        spare = (
+            SPARE_ROUNDS * participant.run.averaging.tokens_per_round * position / participant.outcome.total_tokens()
+        )
         state = participant.outcome.states()[0]
         trained = recent_contributors(state.contributor_history, state.version)
         interval = own_interval(participant.network.peer_id, participant.other_trainers(), trained)

@@ -1,6 +1,7 @@
 """The run of a training script: its settings, the stored run that it resumes, and whether a joined run fits it."""
 
 import dataclasses
+import math
 import re
 import secrets
 from collections.abc import Mapping
@@ -20,8 +21,16 @@ from swarm.peer.join.plugin_check import with_plugin_digests
 
 FEWEST_ROUND_STEPS, MOST_ROUND_STEPS, USUAL_ROUNDS = 4, 50, 50
 MAX_DECLARED_RATE = 10.0
-RUN_KEY, STEP_KEY = "swarm_run", "swarm_step"
-"""Keys of the optimizer's first parameter group. With them, a script's own checkpoint names its run and its step"""
+CHECKPOINT_KEYS = RUN_KEY, STEP_KEY, LENGTH_KEY = "swarm_run", "swarm_step", "swarm_steps"
+"""Keys of the optimizer's first parameter group. With them, a script's own checkpoint names its run, its step, and the
+script's `steps`"""
+MAX_ROUNDING = 0.25
+"""Each epoch is rounded to whole steps, so the same epochs on other ranks can have this much more or fewer batches"""
+
+
+def checkpoint_step(group: Mapping[str, Any], steps: int) -> int:
+    """Return the step of a script's own checkpoint, of `steps`. With other ranks, the script may have had others."""
+    return int(group.get(STEP_KEY, 0) * steps // group.get(LENGTH_KEY, steps))
 
 
 def peak_rate(optimizer: torch.optim.Optimizer) -> float:
@@ -47,7 +56,8 @@ def draft_run(
     rate = peak_rate(tensors.optimizer)
     class_name = re.sub("[^a-z0-9]", "", loop.model.split()[0].lower())[:40] or "model"
     is_adaptive = averaging.get("outer_learning_rate") is None and averaging.get("outer_momentum") is None
-    averaging.update(adaptive=is_adaptive, tokens_per_round=round_steps or usual_round_steps(steps), warm_steps=0)
+    round_batches = (round_steps or usual_round_steps(steps)) * tensors.ranks
+    averaging.update(adaptive=is_adaptive, tokens_per_round=round_batches, warm_steps=0)
     rounds: AveragingConfig = dataclass_from_dict(AveragingConfig, averaging, origin="swarm.Optimizer", at="")
     why = "it averages gradients, and the script's optimizer takes steps of its own"
     need(rounds.method.has_inner_steps, f"a training script cannot use the method {rounds.mode}", why)
@@ -60,7 +70,11 @@ def draft_run(
         access=AccessConfig(join="invite" if private else "open"),
         # a constant rate, since the schedule is the script's
         train=TrainConfig(
-            sequence_length=1, batch_sequences=1, total_tokens=steps, learning_rate=rate, final_learning_rate=1.0
+            sequence_length=1,
+            batch_sequences=tensors.ranks,
+            total_tokens=steps * tensors.ranks,
+            learning_rate=rate,
+            final_learning_rate=1.0,
         ),
         averaging=rounds,
     )
@@ -73,11 +87,28 @@ def stored_run(draft: RunConfig, home: Home, restored_id: str | None) -> RunConf
     for run in sorted(saved_runs(home.path), key=lambda run: run.run_id != restored_id):
         if run.loop is None or not home.run_store(run.run_id).has_checkpoints():
             continue
-        is_other_seed = run.seed != draft.seed and max(run.seed, draft.seed) < DRAWN_SEED
-        has_same_start = (run.train, run.loop) == (draft.train, draft.loop) and not is_other_seed
-        if _settings(run) == _settings(draft) and (has_same_start or run.run_id == restored_id):
+        own = _on_ranks_of(run, draft)
+        is_other_seed = run.seed != own.seed and max(run.seed, own.seed) < DRAWN_SEED
+        has_same_start = (run.train, run.loop) == (own.train, own.loop) and not is_other_seed
+        if _settings(run) == _settings(own) and (has_same_start or run.run_id == restored_id):
             return run
     return None
+
+
+def _on_ranks_of(run: RunConfig, draft: RunConfig) -> RunConfig:
+    """Return the draft as it would be with as many ranks as began this run. A script either keeps its steps or its
+    epochs, and may scale its learning rate with the ranks."""
+    train, own = run.train, draft.train
+    has_same_epochs = math.isclose(train.total_tokens, own.total_tokens, rel_tol=MAX_ROUNDING)
+    if train.batch_sequences == own.batch_sequences or not (train.steps == own.steps or has_same_epochs):
+        return draft
+    ratio = train.batch_sequences / own.batch_sequences
+    is_scaled = any(math.isclose(train.learning_rate, own.learning_rate * ratio**power) for power in (0, 0.5, 1))
+    return dataclasses.replace(
+        draft,
+        train=train if is_scaled else dataclasses.replace(train, learning_rate=own.learning_rate),
+        averaging=dataclasses.replace(draft.averaging, tokens_per_round=run.averaging.tokens_per_round),
+    )
 
 
 def _settings(run: RunConfig) -> tuple[object, ...]:

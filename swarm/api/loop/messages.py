@@ -46,6 +46,15 @@ class Messages:
     def resumed(self, run_id: str) -> None:
         self._warn(f"resuming the run {run_id}. For other data or initial weights, pass another run_name")
 
+    def too_few_ranks(self, first_ranks: int, steps: int) -> None:
+        self._warn(
+            f"this run was begun by {first_ranks} ranks, and counts their batches. Alone, it takes {steps:,} more steps"
+            " here, which is more than this script has; run it again until the run is complete"
+        )
+
+    def waiting_for_end(self) -> None:
+        self._say("the loop has taken all its steps; waiting for the others' final weights. Ctrl+C leaves without them")
+
     def skipping(self, steps: int) -> None:
         self._warn(
             f"the loop begins its data again, so step() changes nothing until step {steps:,}, where it had stopped."

@@ -1,14 +1,17 @@
 """Keeps a script's learning rate at the swarm's position, which advances faster than one peer's steps."""
 
+import contextlib
 import copy
 import gc
 import warnings
+from collections.abc import Iterator
 from functools import cached_property
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
+from swarm.api.loop.model_parts import num_ranks
 from swarm.api.loop.usual_count import UsualCount
 from swarm.errors import ConfigError
 
@@ -25,6 +28,9 @@ class SwarmSchedule:
     How often the loop steps it, with each batch, step or epoch, is observed unless `steps_per_epoch` says so."""
 
     def __init__(self, scheduler: LRScheduler, steps: int, steps_per_epoch: int | None = None) -> None:
+        is_per_rank = getattr(scheduler, "step_with_optimizer", False) and not getattr(scheduler, "split_batches", True)
+        self._per_call = num_ranks() if is_per_rank else 1
+        """accelerate's wrapper steps a scheduler once for each rank"""
         scheduler = scheduler if isinstance(scheduler, LRScheduler) else getattr(scheduler, "scheduler", scheduler)
         if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
             raise ConfigError(
@@ -45,6 +51,8 @@ class SwarmSchedule:
         self._count = 0
         self._position = 0
         self._follows = False
+        self.target: int | None = None
+        """The last argument of `set_count`"""
         self._saved: tuple[dict[str, Any], list[dict[str, Any]]] | None = None
 
     @property
@@ -57,7 +65,7 @@ class SwarmSchedule:
     def epochs(self) -> float | None:
         """How many epochs the run has for this scheduler, `BY_STEPS`, or None while that is unknown."""
         if self._steps_per_epoch is not None:
-            return self._steps / self._steps_per_epoch
+            return self._per_call * self._steps / self._steps_per_epoch
         if self._per_step.value:
             return BY_STEPS
         return self._own_epochs or self.noted_epochs
@@ -90,12 +98,16 @@ class SwarmSchedule:
         """Set the rates of the step with this number, counted from 0. The position never decreases.
 
         `restored` is the step of the script's own checkpoint."""
-        groups = self._scheduler.optimizer.param_groups
         if self._saved is None:
             self._follows = position > (restored if self.own_count() else 0)
         else:
             self._follows |= position != self._position + 1
-        target = self._count_at(position) if self._follows else None
+        self.set_count(self._count_at(position) if self._follows else None)
+        self._position = position
+
+    def set_count(self, target: int | None) -> None:
+        """Undo the loop's steps of the scheduler, and advance it to this count. With None, the loop's steps stay."""
+        groups = self._scheduler.optimizer.param_groups
         if target is None or self._saved is None:
             self._count = self.own_count()
         else:
@@ -105,13 +117,13 @@ class SwarmSchedule:
         self._advance(target or 0)
         rates = [{key: copy.deepcopy(group[key]) for key in SCHEDULED_KEYS if key in group} for group in groups]
         self._saved = (self._scheduler.state_dict(), rates)
-        self._position = position
+        self.target = target
 
     def _count_at(self, position: int) -> int | None:
         if self.epochs is None or self.lacks_epochs:
             return None
         if self.epochs == BY_STEPS:
-            return position * (self._per_step.value or 1)
+            return position * (self._per_step.value or self._per_call)
         return int(round(position * self.epochs / self._steps, 6))
 
     def _advance(self, count: int) -> None:
@@ -132,7 +144,22 @@ class SwarmSchedule:
 
     def own_steps(self) -> int:
         """The optimizer steps that `own_count` stands for, as far as that is known before the first one."""
-        return self.own_count() * (self._steps_per_epoch or 1)
+        return self.own_count() // self._per_call * (self._steps_per_epoch or 1)
+
+
+@contextlib.contextmanager
+def scaled_rate(optimizer: torch.optim.Optimizer, factor: float) -> Iterator[None]:
+    """Multiply the learning rates for one step."""
+    groups = [group for group in optimizer.param_groups if factor != 1 and group.get("lr") is not None]
+    rates = [(group, group["lr"], group["lr"] * factor) for group in groups]
+    try:
+        for group, _, scaled in rates:
+            group["lr"] = scaled
+        yield
+    finally:
+        for group, rate, scaled in rates:
+            if group["lr"] is scaled:  # else the optimizer or its closure has set a new one
+                group["lr"] = rate
 
 
 class OwnSchedule:

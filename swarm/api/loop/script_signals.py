@@ -4,6 +4,7 @@ SIGTERM raises SystemExit(0), and Ctrl+C raises KeyboardInterrupt as usual; afte
 work and leaves. Neither interrupts an optimizer step or that saving, unless it is a second Ctrl+C.
 """
 
+import _thread
 import contextlib
 import math
 import os
@@ -26,7 +27,11 @@ class ScriptSignals:
         self._signaled_at = -math.inf
         self._is_terminated = False
         self._is_deferring = False
-        self._deferred: BaseException | None = None
+        self._is_held = False
+        self._patience_s: float | None = None
+        self._is_overdue = False
+        self.pending = 0
+        """The number of the signal whose exception is deferred, or 0"""
 
     @property
     def has_arrived(self) -> bool:
@@ -35,7 +40,7 @@ class ScriptSignals:
     @property
     def is_pending(self) -> bool:
         """Whether a signal waits for the end of a `deferred` block."""
-        return self._deferred is not None
+        return bool(self.pending)
 
     def install(self) -> None:
         self._pid = os.getpid()
@@ -66,15 +71,34 @@ class ScriptSignals:
             yield
         finally:
             self._is_deferring = False
-            error = self._deferred
-            self._deferred = None
-        if error is not None:
-            raise error
+            number = 0
+            if not self._is_held:
+                number, self.pending = self.pending, 0
+        if number:
+            raise _exception_of(number)
+
+    def hold(self, *, patience_s: float | None = None) -> None:
+        """Defer each later signal until `take` is called, so that the ranks of a node can stop at the same step. After
+        `patience_s`, it is raised nevertheless, unless a `deferred` block is under way."""
+        self._is_held = True
+        self._patience_s = patience_s
+
+    def take(self, number: int) -> BaseException:
+        """Return the exception of a signal that any rank has received. If it arrives here now, that is its echo."""
+        self._signaled_at = time.monotonic()
+        self._is_terminated |= number == signal.SIGTERM
+        self.pending = 0
+        return _exception_of(number)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if self._pid != os.getpid():  # a fork, such as the worker of a pool
             signal.signal(number, _DEFAULTS[number])
             signal.raise_signal(number)
+            return
+        if self._is_overdue:
+            self._is_overdue = False
+            if self.pending and not self._is_deferring:
+                raise self.take(self.pending)
             return
         now = time.monotonic()
         if now - self._signaled_at < ECHO_S or (number == signal.SIGTERM and self._is_terminated):
@@ -87,10 +111,22 @@ class ScriptSignals:
         if number == signal.SIGTERM and hasattr(signal, "SIGCHLD") and callable(signal.getsignal(signal.SIGCHLD)):
             # A DataLoader would raise an error in the middle of the saving, for workers that the signal has ended.
             signal.signal(signal.SIGCHLD, lambda number, frame: None)
-        error = SystemExit(0) if number == signal.SIGTERM else KeyboardInterrupt()
-        if not self._is_deferring:
-            raise error
-        self._deferred = error
+        if not (self._is_deferring or self._is_held):
+            raise _exception_of(number)
+        self.pending = number
+        if self._patience_s is not None:
+            timer = threading.Timer(self._patience_s, self._insist)
+            timer.daemon = True
+            timer.start()
+
+    def _insist(self) -> None:
+        if (number := self.pending) and self._pid is not None:
+            self._is_overdue = True
+            _thread.interrupt_main(signal.Signals(number))
+
+
+def _exception_of(number: int) -> BaseException:
+    return SystemExit(0) if number == signal.SIGTERM else KeyboardInterrupt()
 
 
 def _is_main_thread() -> bool:

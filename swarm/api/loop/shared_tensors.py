@@ -6,12 +6,14 @@ All parameters that require gradients are shared, and so are the floating-point 
 import hashlib
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 import torch
 from torch import nn
 
 from swarm.api.loop.frozen_sample import FrozenSample
+from swarm.api.loop.model_parts import are_finite, checked_model, class_name, tensor_of
+from swarm.api.loop.weight_copies import WeightCopies
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config.loop import LoopConfig
@@ -25,18 +27,17 @@ FRAGMENT_VALUES, MAX_PARAMETER_FRAGMENTS = 2_000_000, 4
 class SharedTensors:
     """The tensors of a script's model that are averaged. Use it on the training thread.
 
-    The constructor raises ConfigError if this model cannot be averaged."""
+    The constructor raises ConfigError if this model cannot be averaged. api/node/ has subclasses for several ranks."""
 
-    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        self.model = model = _unwrapped(model)
-        _check_model(model, optimizer)
+    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer, *, ranks: int = 1) -> None:
+        self.model = model = checked_model(model, optimizer)
         self.optimizer = optimizer
+        self.ranks = ranks
+        """The processes that take each step together. Each has a batch of its own, and the run counts batches"""
         trained = {name: one for name, one in model.named_parameters() if one.requires_grad and one.numel()}
         buffers = _shared_buffers(model)
-        self._mirrors = {
-            name: nn.Parameter(self._mirrored(name).clone(memory_format=torch.contiguous_format), requires_grad=False)
-            for name in [*buffers, *(name for name, one in trained.items() if not one.is_contiguous())]
-        }
+        self.names = [*trained, *buffers]
+        self._mirrors = self._create_mirrors(trained | buffers, buffers)
         """Copies that rounds use in place of what they cannot write to: buffers, which a module may replace at any
         time, and parameters in another memory format, such as channels last"""
         self.parameters = {_shared_name(name): one for name, one in (trained | self._mirrors).items()}
@@ -50,14 +51,21 @@ class SharedTensors:
         shapes = sorted((_shared_name(name), tuple(one.shape)) for name, one in (trained | buffers).items())
         values = sum(one.numel() for one in trained.values())
         self.unshared = {_shared_name(name): one for name, one in model.named_parameters() if not one.requires_grad}
-        self.frozen = FrozenSample(self.unshared)
+        self.frozen = self.sample_unshared()
         self._names: dict[torch.Tensor, str] = {one: _shared_name(name) for name, one in model.named_parameters()}
         self.config = LoopConfig(
-            model=f"{type(model).__name__[:60]} with {values:,} trained values in {len(trained)} tensors",
+            model=f"{class_name(model)[:60]} with {values:,} trained values in {len(trained)} tensors",
             shapes_digest=hashlib.sha256(repr(shapes).encode()).hexdigest()[:32],
             frozen_digest=self.frozen.digest,
             buffer_fragment=len(groups) - 1 if buffers else None,
         )
+
+    def _create_mirrors(self, tensors: Mapping[str, torch.Tensor], buffers: Collection[str]) -> dict[str, nn.Parameter]:
+        return {
+            name: nn.Parameter(self._mirrored(name).clone(memory_format=torch.contiguous_format), requires_grad=False)
+            for name, one in tensors.items()
+            if name in buffers or not one.is_contiguous()
+        }
 
     def initial_states(self, num_buffers: int = 0) -> dict[int, GlobalState]:
         """The present weights as version 0, for a method with this many buffers."""
@@ -71,10 +79,25 @@ class SharedTensors:
 
     def changed_unshared(self) -> list[str]:
         """The unshared parameters whose sample has changed. Raises ConfigError if the model has a new parameter."""
+        sample = self.sample_unshared()
         for name, parameter in self.model.named_parameters():
             if parameter.requires_grad:
                 self._name_of(parameter, f"the parameter {name}")
-        return list(self.frozen.differing(FrozenSample(self.unshared).content))
+        return list(self.frozen.differing(sample.content))
+
+    def sample_unshared(self) -> FrozenSample:
+        return FrozenSample(self.unshared)
+
+    def read_unshared(self, names: Collection[str]) -> dict[str, torch.Tensor]:
+        """Return copies of these unshared parameters in main memory."""
+        return {name: self.unshared[name].detach().to("cpu", copy=True).contiguous() for name in names}
+
+    def write_unshared(self, values: Mapping[str, torch.Tensor]) -> None:
+        for name, value in values.items():
+            self.unshared[name].detach().copy_(value)
+
+    def are_finite(self) -> bool:
+        return are_finite(self.parameters.values())
 
     def _name_of(self, parameter: torch.Tensor, what: str = "a parameter of the optimizer") -> str:
         if parameter not in self._names:
@@ -87,15 +110,26 @@ class SharedTensors:
         """Grows when the model's parameters are changed in place, as by `load_state_dict`."""
         return sum(one._version for one, name in self._names.items() if name not in self.unshared)
 
-    def read_model(self) -> None:
-        """Copy the model's tensors into their mirrors. Call it after training has changed the model."""
+    def is_read_due(self) -> bool:
+        """Return whether `read_model` is cheap enough to be called after this step."""
+        return True
+
+    def read_model(self) -> bool:
+        """Copy the model's tensors into their mirrors, after training has changed them. Return False if the tensors
+        can no longer be read."""
         for name, mirror in self._mirrors.items():
             mirror.detach().copy_(self._mirrored(name))
+        return True
 
     def write_model(self) -> None:
         """Copy the mirrors into the model's tensors. Call it after a round has changed `parameters`."""
-        for name, mirror in self._mirrors.items():
-            self._tensor(name).copy_(mirror.square() if _is_variance(name) else mirror)
+        for name, values in self._model_values().items():
+            self._tensor(name).copy_(values)
+
+    def write_round(self, copies: WeightCopies, *, clears_state: bool) -> None:
+        """Bring what a round has changed to the model and to its optimizer."""
+        self.write_model()
+        copies.follow(clears_state=clears_state)
 
     def load(self, states: Iterable[GlobalState]) -> None:
         """Set the model to these global states."""
@@ -105,15 +139,16 @@ class SharedTensors:
         self.write_model()
 
     def _mirrored(self, name: str) -> torch.Tensor:
-        return self._tensor(name).sqrt() if _is_variance(name) else self._tensor(name)
+        return self._tensor(name).sqrt() if is_variance(name) else self._tensor(name)
+
+    def _model_values(self) -> dict[str, torch.Tensor]:
+        return {name: mirror.square() if is_variance(name) else mirror for name, mirror in self._mirrors.items()}
 
     def _tensor(self, name: str) -> torch.Tensor:
-        module, _, key = name.rpartition(".")
-        tensor: torch.Tensor = getattr(self.model.get_submodule(module), key)
-        return tensor.detach()
+        return tensor_of(self.model, name).detach()
 
 
-def _is_variance(name: str) -> bool:
+def is_variance(name: str) -> bool:
     """Variances are shared as standard deviations, so that quantization cannot make one negative."""
     return name.rpartition(".")[2] == "running_var"
 
@@ -121,15 +156,6 @@ def _is_variance(name: str) -> bool:
 def _shared_name(name: str) -> str:
     """The same with and without torch.compile."""
     return name.replace("_orig_mod.", "")
-
-
-def _unwrapped(model: nn.Module) -> nn.Module:
-    if not isinstance(model, nn.Module):
-        raise ConfigError(f"model must be a torch.nn.Module, not {type(model).__name__}", do="pass the model first")
-    inner: nn.Module = getattr(model, "_orig_mod", model)
-    return (
-        _unwrapped(inner.module) if isinstance(inner, nn.DataParallel | nn.parallel.DistributedDataParallel) else inner
-    )
 
 
 def _shared_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -156,40 +182,3 @@ def _split(tensors: list[TensorSpec]) -> list[list[TensorSpec]]:
     count = min(MAX_PARAMETER_FRAGMENTS, math.ceil(total / FRAGMENT_VALUES))
     groups = itertools.groupby(zip(starts, tensors, strict=True), lambda pair: pair[0] * count // total)
     return [[tensor for _, tensor in group] for _, group in groups]
-
-
-def _check_model(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    if not isinstance(optimizer, torch.optim.Optimizer):
-        what = f"optimizer must be a torch.optim.Optimizer, not {type(optimizer).__name__}"
-        raise ConfigError(what, do="create the optimizer first, and pass it after the model")
-    parameters = dict(model.named_parameters())
-    whole = "give each peer the whole model in one process; for several GPUs, run one peer on each"
-    for name, parameter in parameters.items():
-        # DTensor (FSDP2, tensor parallelism), FSDP1 and DeepSpeed's ZeRO-3
-        if any(hasattr(parameter, mark) for mark in ("device_mesh", "_fsdp_flattened", "_is_flat_param", "ds_id")):
-            raise ConfigError("the model is sharded", why=f"this process has only a part of {name}", do=whole)
-        if parameter.is_meta or nn.parameter.is_lazy(parameter):
-            do = "load all weights, and call a model with lazy modules once, before it joins"
-            raise ConfigError(f"the parameter {name} has no values", why="it is lazy or on the meta device", do=do)
-        if parameter.is_complex():
-            raise ConfigError(f"the parameter {name} is complex", do="store it as real values: torch.view_as_real")
-    if (
-        torch.distributed.is_available()
-        and torch.distributed.is_initialized()
-        and torch.distributed.get_world_size() > 1
-    ):
-        raise ConfigError(
-            "the model is sharded or replicated by torch.distributed", why="a peer is one process", do=whole
-        )
-    devices = {str(one.device) for one in parameters.values() if one.requires_grad}
-    if len(devices) > 1:
-        raise ConfigError("the model is sharded", why=f"it is on {' and '.join(sorted(devices))}", do=whole)
-    if not devices:
-        raise ConfigError("the model has no parameter that requires gradients", do="unfreeze what you want to train")
-    known = set(map(id, parameters.values()))
-    if unknown := sum(id(one) not in known for group in optimizer.param_groups for one in group["params"]):
-        raise ConfigError(
-            f"{unknown} of the optimizer's parameters are not in the model",
-            why="they would not be averaged",
-            do="pass a module that contains all of them, such as torch.nn.ModuleList([model, head])",
-        )

@@ -65,7 +65,8 @@ def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int], member
     train = run.train
     rate = train.learning_rate * max(1.0, train.embedding_rate)
     rate *= method_of(run).inner_scale(state.contributor_history)
-    steps = max(1.0, max(tokens) / train.step_tokens)
+    step_tokens = 1 if run.loop else train.step_tokens  # a script on one GPU can join the run of a larger node
+    steps = max(1.0, max(tokens) / step_tokens)
     return max(RESULT_GROWTH * state.control.result_size, STEP_REACH * rate * math.sqrt(steps))
 
 

@@ -12,10 +12,10 @@ from torch import nn
 
 import swarm
 from swarm.api.loop.frozen_sample import FrozenSample
-from swarm.api.loop.loop_participant import WeightCopies
 from swarm.api.loop.loop_run import check_same_model, draft_run
 from swarm.api.loop.messages import Messages
 from swarm.api.loop.shared_tensors import SharedTensors
+from swarm.api.loop.weight_copies import WeightCopies
 from swarm.averaging.state import outer_step, policy, result_size
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import AccessConfig, canonical_json, load_run, run_from_json
@@ -161,20 +161,12 @@ def test_a_model_that_differs_from_the_runs_is_refused():
         check_same_model(load_run(ROOT / "peers/runs/demo.yaml"), shared(model).config)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["fully_shard", "replica"])
-def test_a_model_of_several_processes_is_refused(kind):
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-    from torch.testing._internal.distributed.fake_pg import FakeStore
-
-    torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
-    try:
-        model = fully_shard(cnn(), mesh=init_device_mesh("cpu", (2,))) if kind == "fully_shard" else cnn()
-        with pytest.raises(ConfigError, match="only a part of 0.weight" if kind == "fully_shard" else "replicated"):
-            shared(model)
-    finally:
-        torch.distributed.destroy_process_group()
+@pytest.mark.parametrize("mark", ["_fsdp_flattened", "_is_flat_param", "ds_id"])
+def test_a_model_of_fsdp1_or_deepspeed_is_refused(mark):
+    model = cnn()
+    setattr(model[0].weight, mark, True)
+    with pytest.raises(ConfigError, match=r"(?s)FSDP1 or DeepSpeed.*0.weight.*FSDP2"):
+        shared(model)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +195,7 @@ def test_a_wrong_argument_is_refused_before_anything_is_stored(change, what, tmp
     assert not (tmp_path / "home").exists()
 
 
-@pytest.mark.parametrize("example", ["plain_loop.py", "trl_sft.py"])
+@pytest.mark.parametrize("example", ["plain_loop.py", "node_loop.py", "trl_sft.py"])
 def test_an_example_joins_with_at_most_five_added_lines(example):
     lines = (ROOT / "examples" / example).read_text().splitlines()
     rest = "\n".join(line for line in lines if not line.endswith("# added"))

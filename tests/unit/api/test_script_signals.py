@@ -71,3 +71,29 @@ def test_the_scripts_own_handlers_stay_and_the_defaults_return(signals):
     assert signal.getsignal(signal.SIGTERM) is print
     signals.remove()
     assert (signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)) == (signal.default_int_handler, print)
+
+
+@pytest.mark.parametrize(("number", "raised"), RAISED)
+def test_a_held_signal_waits_until_it_is_taken_and_a_late_copy_is_its_echo(signals, clock, number, raised):
+    signals.hold()
+    with signals.deferred():
+        signal.raise_signal(number)
+    assert signals.pending == number
+    clock[0] += 60
+    assert type(signals.take(number)) is raised
+    signal.raise_signal(number)
+    assert not signals.pending
+
+
+@pytest.mark.parametrize(("number", "raised"), RAISED)
+def test_a_held_signal_that_nobody_takes_is_raised_but_not_within_a_step(signals, number, raised):
+    signals.hold(patience_s=0.0)
+    with pytest.raises(raised):
+        signal.raise_signal(number)
+        for _ in range(1000):
+            time.sleep(0.01)
+    signals.pending = number
+    with signals.deferred():
+        signals._insist()
+        time.sleep(0.01)
+    assert signals.pending == number
