@@ -19,7 +19,7 @@ from benches.gpu import compare as gpu
 from benches.pipeline import bench as pipeline
 from benches.quality import late_gradients, stage_bits
 from benches.scale import count, seats
-from benches.systems import own_loop
+from benches.systems import node, own_loop
 from benches.throughput import compare as throughput
 from benches.tuning import all_weights, speed_up
 from benches.worth import bench as worth
@@ -35,6 +35,7 @@ BENCHES = (
     throughput,
     pipeline,
     own_loop,
+    node,
     gpu,
     seats,
     count,
