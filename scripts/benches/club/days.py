@@ -159,14 +159,14 @@ def run(options: argparse.Namespace, folder: Path) -> dict[str, Any]:
         club = Club(swarm, friends=options.friends, days=options.days)
         os.environ |= {
             "PYTHONPATH": str(Path(__file__).with_name("hooks")),
+            "CLUB_UNTIL": str(options.until or "inf"),
             "CLUB_LOG": str(log),
             "CLUB_END": str(club.ends_at - TURN_S / 4 if options.alone is None else 0),
         }
         if options.alone is None:
             last = club.play(start_options(folder, options.tokens, seed=0))
         else:
-            until = ["--until-tokens", str(options.until or options.tokens)]
-            last = swarm.start_peer(*start_options(folder, options.tokens, options.alone), *until, *OPTIONS)
+            last = swarm.start_peer(*start_options(folder, options.tokens, options.alone), *OPTIONS)
             swarm.wait_for(lambda: "left" in last.newest, timeout_s=10 * WAIT_S, what="the end of the run")
         records = [json.loads(line) for line in log.read_text().splitlines()]
         if club.turns:

@@ -8,12 +8,16 @@ import importlib.abc
 import importlib.machinery
 import json
 import os
+import signal
 import sys
 import time
 
 LOG = os.environ["CLUB_LOG"]
 END = float(os.environ["CLUB_END"])
 """The steps are paced so that the run would be complete at this time."""
+UNTIL = float(os.environ["CLUB_UNTIL"])
+"""The peer is stopped after so many tokens. `--until-tokens` would train on until the next round."""
+STOP_S = 5.0
 
 
 def log(kind, **fields):
@@ -36,6 +40,7 @@ def time_method(cls, name, kind):
 
 def pace_steps(module):
     on_step = module.Participant.on_step
+    trained = []
 
     def paced(participant, loss, tokens):
         began = time.time()
@@ -44,6 +49,10 @@ def pace_steps(module):
         left = averager.total_tokens() - averager.swarm_tokens() - max(averager.pending())
         time.sleep(max(0.0, END - began) * tokens / max(left, 4 * tokens))
         log("step", began=began, ended=time.time(), tokens=tokens)
+        trained.append(tokens)
+        if sum(trained) >= UNTIL:
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(STOP_S)
 
     module.Participant.on_step = paced
     time_method(module.Participant, "start", "start")
