@@ -23,11 +23,14 @@ from benches.labpeer import PYTHONPATH, ROOT, DidNotFinish
 from benches.systems.own_loop import write_rows
 from benches.table import markdown
 from swarm.errors import ConfigError
+from swarm.home.home import Home
+from swarm.home.saved_run import saved_run
+lazy from swarm.peer.invitations.invitation import invite_line
 
 NAME, HELP = "node", "two ranks with DDP and FSDP2 as one peer: the examples, the time of a step, and memory"
 KINDS = ("ddp", "fsdp")
 EXAMPLE_STEPS = {"plain": 1500, "trl": 300}
-TURN_STEPS = {"digits": 150, "adapters": 10}
+TURN_STEPS = {"digits": 200, "adapters": 20}
 MEMORY_LAYERS = (16, 48)
 TORCHRUN = "-m torch.distributed.run --nproc-per-node=2 --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0".split()
 TIMEOUT_S = 900.0
@@ -149,8 +152,8 @@ def friend(jobs: Jobs, kind: str, options: argparse.Namespace) -> list[dict[str,
     words = example_words(jobs, kind, options)
     jobs.start("killed", "node_example", ["--kill-at", options.steps // 5, *words], home="node")
     jobs.wait_until_ready("killed")
-    invite = [sys.executable, "-m", "swarm", "invite", "--home", str(jobs.folder / "node")]
-    invitation = subprocess.check_output(invite, text=True, cwd=ROOT).strip()
+    home = Home.open(jobs.folder / "node", exclusive=False)
+    invitation = invite_line(home, saved_run(home), until=time.time() + TIMEOUT_S).command
     jobs.start(
         "friend",
         "node_example",
@@ -159,14 +162,14 @@ def friend(jobs: Jobs, kind: str, options: argparse.Namespace) -> list[dict[str,
     )
     jobs.wait_until_ready("friend")
     jobs.let_train("killed", "friend")
-    jobs.wait("killed")
+    was_killed = jobs.wait("killed") != 0
     jobs.start("node", "node_example", words)
     jobs.wait_until_ready("node")
     jobs.let_train("node", "friend-again")
     results = jobs.results("node") + jobs.results("friend")
     row = {
         "sharded": results[0]["is_sharded"],
-        "killed": "SIGKILL" in jobs.log("killed"),
+        "killed": was_killed,
         "resumed": "resuming the run" in jobs.log("node"),
         "steps after the kill": len(results[0]["losses"]),
         "steps of the friend": len(results[-1]["losses"]),
@@ -179,7 +182,7 @@ def friend(jobs: Jobs, kind: str, options: argparse.Namespace) -> list[dict[str,
 def steps(jobs: Jobs, kind: str, options: argparse.Namespace) -> list[dict[str, Any]]:
     rows = []
     for model, turn_steps in TURN_STEPS.items():
-        turns = 2 if options.quick else 12
+        turns = 2 if options.quick else 8
         jobs.start(model, "node_costs", ["--kind", kind, "--model", model, "--steps", turn_steps, "--turns", turns])
         times = jobs.results(model)[0]
         ratios = [ours / plain for ours, plain in zip(times["swarm"], times["plain"], strict=True)]

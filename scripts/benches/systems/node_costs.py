@@ -1,16 +1,18 @@
 """One process of `bench.py node --part steps` or `--part memory`. It writes its figures to a file.
 
-For the time of a step, each rank has the model twice, with and without swarm, and the two take turns. The run is too
-long to have a round. Times are means, so they include the gathers of a sharded model and the periodic checks.
+For the time of a step, the ranks train with and without swarm in turns, and no peer exists in a turn without it. The
+run is too long to have a round. Times are means, so they include the periodic gathers and checks.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import resource
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -71,8 +73,8 @@ class Loop:
         self._scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(self.optimizer, steps)
         self._steps = steps
 
-    def join(self, invitation: str | None = None) -> swarm.Optimizer:
-        options = {"steps": self._steps, "scheduler": self._scheduler, "join": invitation}
+    def join(self, **options: Any) -> swarm.Optimizer:
+        options |= {"steps": self._steps, "scheduler": self._scheduler}
         self.optimizer = swarm.Optimizer(self.model, self.optimizer, **options)
         return self.optimizer
 
@@ -88,15 +90,13 @@ class Loop:
 
 
 def time_steps(options: argparse.Namespace) -> dict[str, list[float]]:
-    loops = {name: Loop(MODELS[options.model](), options.kind, ENDLESS) for name in ("plain", "swarm")}
-    times: dict[str, list[float]] = {name: [] for name in loops}
-    with loops["swarm"].join():
-        for loop in loops.values():
-            loop.train(options.steps)
-        for turn in range(options.turns):
-            for name in sorted(loops, reverse=bool(turn % 2)):
-                dist.barrier()
-                times[name].append(loops[name].train(options.steps))
+    times: dict[str, list[float]] = {"plain": [], "swarm": []}
+    for turn in range(options.turns):
+        for name in sorted(times, reverse=bool(turn % 2)):
+            loop = Loop(MODELS[options.model](), options.kind, ENDLESS)
+            with loop.join(run_name=f"turn-{turn}") if name == "swarm" else contextlib.nullcontext():
+                loop.train(options.steps // 2)
+                times[name].append(loop.train(options.steps))
     return times
 
 
@@ -104,7 +104,7 @@ def peak_memory(options: argparse.Namespace) -> dict[str, int]:
     """Train until the run is complete, together with a friend, whose kind is `whole`."""
     loop = Loop(layers(options.layers), options.kind, MEMORY_STEPS)
     is_friend = options.kind == "whole"
-    with loop.join(process.published(options.folder / "invitation") if is_friend else None) as optimizer:
+    with loop.join(join=process.published(options.folder / "invitation") if is_friend else None) as optimizer:
         if is_friend:
             process.publish(options.folder / "go", "")
         elif RANK == 0:

@@ -178,7 +178,7 @@ class LoopParticipant(BaseParticipant):
             yield
             self.unread_batches += self._tensors.ranks
             if self._tensors.is_read_due():
-                self.read_steps()
+                self._count_unread()
         self.check_data(is_last=self.awaits_last_round())
         self.meter.count(self._tensors.ranks)
         self.apply_rounds()
@@ -187,9 +187,12 @@ class LoopParticipant(BaseParticipant):
         """Let rounds see all steps that the model has taken, and count them."""
         if self.unread_batches:
             with self._weights_locked():
-                batches, self.unread_batches = self.unread_batches, 0
-                if self._tensors.read_model():
-                    self.rounds.trained(batches)
+                self._count_unread()
+
+    def _count_unread(self) -> None:
+        batches, self.unread_batches = self.unread_batches, 0
+        if self._tensors.read_model():
+            self.rounds.trained(batches)
 
     def _weights_locked(self) -> contextlib.AbstractContextManager[None]:
         return _holding(map(self.rounds.weights_lock, self.rounds.held()))
@@ -272,9 +275,7 @@ class LoopParticipant(BaseParticipant):
 
     def trained_steps(self) -> int:
         """The run's committed steps, and this peer's pending ones."""
-        with self.locked():
-            counted = min(ledger.state.tokens + ledger.pending_tokens for ledger in self.rounds.ledgers().values())
-        return counted + self.unread_batches
+        return min(map(_trained_tokens, self.rounds.ledgers().values())) + self.unread_batches
 
     def awaits_last_round(self) -> bool:
         """Whether the steps that this peer has taken complete the run, once they are committed."""
@@ -291,6 +292,11 @@ class LoopParticipant(BaseParticipant):
         """Whether no other peer trains the model, or has ever done so."""
         me = {self.network.peer_id}
         return not self.others_train() and all(state.credit.keys() <= me for state in self.outcome.states())
+
+
+def _trained_tokens(ledger: Ledger) -> int:
+    with ledger.lock:
+        return ledger.state.tokens + ledger.pending_tokens
 
 
 @contextlib.contextmanager

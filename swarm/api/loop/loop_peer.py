@@ -163,6 +163,8 @@ class LoopPeer:
         self._checked_at = -math.inf
         self._start_step = start_step
         self._writes = 0
+        self.step_position = 0
+        """The position of the next step. It is estimated only once, after the last one, since steps can be short"""
         self._refusal: SwarmError | None = None
         """why no step can be taken any more"""
         self._bus = Bus()
@@ -243,7 +245,8 @@ class LoopPeer:
             step = self._schedule.own_steps()
         step = step if step and step < self._steps else 0
         leads = self.participant.continue_from(step, was_loaded=was_loaded)
-        self.progress.begin(self.position, restored=min(step, self._start_step or step))
+        self.step_position = self.position
+        self.progress.begin(self.step_position, restored=min(step, self._start_step or step))
         self._writes = self._tensors.num_writes()
         return leads
 
@@ -321,7 +324,7 @@ class LoopPeer:
         result = None
         with self.signals.deferred():
             try:
-                if self.progress.before_step(self.position):
+                if self.progress.before_step(self.step_position):
                     with self.participant.stepping():
                         result = optimizer_step()
                 else:
@@ -371,7 +374,7 @@ class LoopPeer:
         if is_last or now - self._polled_at >= POLL_S:
             self.record_loss(loss)
             self._poll()
-        position = self.position
+        position = self.step_position = self.position
         self.progress.after_step(position)
         group = self._tensors.optimizer.param_groups[0]
         group.update({RUN_KEY: participant.run.run_id, STEP_KEY: position, LENGTH_KEY: self._steps})

@@ -148,7 +148,7 @@ class FirstRank(NodePeer):
         return NodeState(
             run_id=peer.participant.run.run_id,
             is_finished=peer.is_finished,
-            position=peer.position,
+            position=peer.position if peer.is_finished else peer.step_position,
             digest=peer.digest,
             seed=peer.seed,
             signal=signal,
