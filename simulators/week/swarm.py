@@ -13,7 +13,7 @@ from unittest import mock
 
 import torch
 
-from simulators.faults import loop, peer
+from simulators.faults import directory, loop, peer
 from simulators.faults.files import LimitedSpool, SimulatedSpares
 from simulators.faults.fragments import starts_of
 from simulators.faults.network import Network
@@ -322,7 +322,7 @@ def play[T](story: Callable[[HomeSwarm], Awaitable[T]], real: RealRun, *, seed: 
         scaled(real.size.scale),
         _charged_arithmetic(real),
         mock.patch.object(scheduler, "TICK_S", TICK_S),
-        mock.patch.object(peer, "HEARTBEAT_S", HEARTBEAT_S),
+        mock.patch.object(directory, "HEARTBEAT_S", HEARTBEAT_S),
     ):
         gc.enable()  # hours of rounds leave too much garbage to keep
         problems = loop.play(scenario, random.Random(seed)).problems

@@ -36,7 +36,7 @@ MEMBERS = {
     *("open", "coming", "push", "resend", "reduce", "reduced", "work", "abort", "commit", "commits", "result"),
     *("refs", "manifest", "chunk", "knows", "credit", "catching_up", "downloaded", "roster_notice", "amendment"),
     *("microbatch", "working", "withdrawn", "verdicts"),
-    *("pauses", "frozen_sample", "unshared_parameter", "loop_notes"),
+    *("pauses", "relieve", "frozen_sample", "unshared_parameter", "loop_notes"),
     *("validation", "scores", "scorecard", "good_checkpoint", "run_result"),
 }
 DHT = {"rpc_ping": dht_pb2.PingRequest, "rpc_store": dht_pb2.StoreRequest, "rpc_find": dht_pb2.FindRequest}
