@@ -1,7 +1,7 @@
 """swarm: people with ordinary computers on home connections train a language model together.
 
-`swarm.start` starts a run and `swarm.join` joins one; see docs/python.md. `swarm.Optimizer` and
-`swarm.TrainerCallback` let a training loop of your own join; see docs/python.md.
+`swarm.start` starts a run and `swarm.join` joins one. `swarm.Optimizer` and `swarm.TrainerCallback` let a training loop
+of your own join. docs/python.md describes all four.
 """
 
 import importlib
