@@ -148,7 +148,9 @@ class LastActivePeers:
             for peer_id, name in self.peers.items()
             if not self._has_outlasted(peer_id, last.get(peer_id), now, yields=is_leaving and not has_mailbox)
         }
-        known = [*self._last_to_leave, *self.peers]
+        # The end of a wait empties the company, although the weights that ended it are not on this peer's disk yet.
+        awaiting = [peer_id for peer_id, status in last.items() if status.leaving and self._me in status.company]
+        known = dict.fromkeys([*self._last_to_leave, *self.peers, *awaiting])
         self._keep(kept)
         last = self._last_to_leave | last
         left = [p for p in known if p in last and p not in self.peers and not self._membership.is_removed(p)]

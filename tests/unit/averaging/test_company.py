@@ -283,6 +283,28 @@ def test_last_peer_waits_if_a_crash_has_put_it_behind_the_one_before():
     assert not room.training_alone("ada") and room.awaited_by("ada") == "owner"
 
 
+@pytest.mark.parametrize("last", ["owner", "bob"], ids=["in its company", "unknown to it"])
+def test_peer_that_catches_up_with_a_leaving_one_and_crashes_before_a_checkpoint_waits_for_it(last):
+    room = evening("owner", "ada")
+    room.stop("ada")
+    if last != "owner":
+        room.people[last].saved_version = 2
+        room.start(last)
+        room.stop("owner")
+    room.train(3)
+    ada, giver = room.people["ada"], room.people[last]
+    ada.start()
+    giver.poll({ada.id: ada.status()})
+    giver.is_leaving = True
+    ada.hear({giver.id: giver.status()})
+    ada.version = giver.version
+    giver.company = None
+    room.wait(1)
+    assert room.training() == {"ada"}
+    room.kill("ada")
+    assert not room.training_alone("ada") and room.awaited_by("ada") == last
+
+
 def test_peers_that_crash_together_wait_for_one_that_left_after_their_checkpoints():
     room = evening("owner", "ada", "bob")
     room.people["ada"].saved_version = room.people["bob"].saved_version = 1

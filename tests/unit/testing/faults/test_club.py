@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.nightly(after=1)
-@pytest.mark.parametrize("seed", [5, 1, 24, 48])
+@pytest.mark.parametrize("seed", [5, 1, 24, 48, 116])
 def test_invariants_hold(seed):
     outcome = outcome_of(draw_club(seed), kind=ClubScenario)
     assert not outcome.problem, f"see it with: scripts/faults.py --club --seed {seed}"
