@@ -25,7 +25,7 @@ from swarm.cli.final_raft import add_raft_option, checked_raft_source, score_com
 from swarm.config import PeerConfig
 from swarm.config.peer import MODEL_OPTIONS
 from swarm.config.reader import load_yaml
-from swarm.data.files.listing import listing_once
+from swarm.data.files.listing import end_listing, listing_once
 from swarm.errors import ConfigError
 from swarm.home.run_lookup import runs_of_file
 from swarm.host.presets import run_file
@@ -58,7 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _start(arguments: Sequence[str]) -> int:
     raft, arguments = take_raft_option(arguments)
-    with listing_once():  # for the questions and the early checks
+    with listing_once():
         config = start_config(arguments)
         raft = checked_raft_source(config, raft)
         code = launch(config)
@@ -158,7 +158,7 @@ def _ask_about_labels(config: PeerConfig) -> PeerConfig:
         return config
     check_early(config)  # a wrong path should not wait for an answer
     question = f"Learn to answer {table.prompt!r} with {table.answer!r}? Otherwise that column is ignored."
-    if confirm(question, default=True):
+    if _confirm_about_text(question, default=True):
         return dataclasses.replace(config, text_field=table.answer, prompt_field=table.prompt)
     return dataclasses.replace(config, text_field=table.prompt)
 
@@ -190,7 +190,12 @@ def _agrees_to_share(config: PeerConfig) -> bool:
     files = text.summary + (", and the files of --eval-data" if config.eval_data else "")
     otherwise = "Otherwise they need text of their own, and sharing later takes a new run"
     print_stderr(textwrap.fill(f"To train on your text, friends need a copy of it: {files}. {otherwise}.", 79))
-    return confirm(f"Share it with {who}?")
+    return _confirm_about_text(f"Share it with {who}?")
+
+
+def _confirm_about_text(question: str, *, default: bool = False) -> bool:
+    end_listing()  # The user may edit the files before answering.
+    return confirm(question, default=default)
 
 
 def make_parser() -> argparse.ArgumentParser:

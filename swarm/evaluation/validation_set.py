@@ -52,9 +52,14 @@ class ValidationSet:
     `is_packed`: chats are packed into sequences, as a pipeline needs. Raises SwarmError if this machine has no held-out
     text."""
 
-    @listing_once()
     def __init__(
         self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None, is_packed: bool = False
+    ) -> None:
+        with listing_once(files.last_found):
+            self._read(run, files, base, cache, is_packed=is_packed)
+
+    def _read(
+        self, run: RunConfig, files: LocalFiles, base: str | None, cache: Path | None, *, is_packed: bool
     ) -> None:
         run = replace(run, sources=dict(sorted(run.sources.items())))  # as after a restart, and at other peers
         config = architecture(run)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent
-from swarm.data.files.listing import listing_once
+from swarm.data.files.listing import end_listing, listing_once
 from swarm.errors import HomeError, NetworkError, StateError, SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Left
 from swarm.home.home import Home
@@ -154,6 +154,8 @@ class Peer:
                 callback.on_join_failed()
             if not self._stop.asked:
                 raise
+        finally:
+            end_listing()  # From now on, changes of the text must be seen.
         participant = self._participant
         if participant is None or self._stop.asked:
             return None
@@ -168,6 +170,7 @@ class Peer:
     def _wait_until_free(self) -> None:
         shown = None
         while (activity := self._obstacle()) is not None:
+            end_listing()  # The files may be edited meanwhile.
             if activity.state == "paused" and (until := self._steering.paused_until()):
                 for callback in self._callbacks:
                     callback.on_pause(self._home, self._config.run_id or self._home.last_run_id, until)

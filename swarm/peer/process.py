@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 from swarm.config import PeerConfig
 from swarm.config.consent import NeedsConsent
-from swarm.data.files.listing import end_listing
+from swarm.data.files.listing import end_listing, listing_once
 from swarm.errors import SwarmError
 from swarm.features import run_callbacks
 from swarm.host import system
@@ -34,6 +34,7 @@ from swarm.ui.trackers import check_trackers
 lazy from swarm.launch.preview import preview_run
 
 
+@listing_once()
 def launch(config: PeerConfig) -> int:
     """Do what `swarm start`, `swarm join` and `swarm peer` do with their options.
 
@@ -52,7 +53,6 @@ def launch(config: PeerConfig) -> int:
         config = dataclasses.replace(restart.resume_config(config), run_id=run_id)
     if warning := check_early(config):
         print(warning, file=sys.stderr, flush=True)
-    end_listing()  # The files may have been edited during a question, or will be during a pause.
     check_trackers(config.report_to)
     quiet_libraries(config.verbose)
     _end_with_parents()
@@ -120,6 +120,7 @@ def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> in
         SwarmError: The peer could not join, or could not go on.
     """
     if is_rendezvous_without_run(config):
+        end_listing()
         return serve_as_rendezvous(config, on_ready)
     peer = Peer(config, run_callbacks())
     try:

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from swarm.data.base.sample import Sample
 from swarm.data.files.document_ends import DOC_TAGS, ONLY_OWN_LINE, DocumentEnd, text_boundary
-from swarm.data.files.file_content import ending, not_utf8, open_utf8
+from swarm.data.files.file_content import ending, is_bare_utf8, not_utf8, open_utf8
 from swarm.data.files.named_splits import SPLIT_ENDINGS, TEXTS
+from swarm.data.files.ranged_file import SmallFile
 from swarm.data.files.text_documents import LONGEST_PART, check_is_plain, has_zeros, split_text
 from swarm.data.text.cell_values import Finding, Note
 from swarm.errors import ConfigError
@@ -30,12 +31,21 @@ def read_text(path: Path, name: str, encoding: str, note: Note, ignored_marks: M
 
     Raises ConfigError for a file that is not text, and the errors of `open_utf8`."""
     check_is_plain(path)
+    for suffix, document in _documents(_read_blocks(path, encoding), ending(path), note, ignored_marks):
+        yield _without_bad_lines(Sample(name + suffix, document), path, note)
+
+
+def _read_blocks(path: Path, encoding: str) -> Iterator[str]:
+    file: object = path
+    if isinstance(file, SmallFile) and not encoding and is_bare_utf8(file.content):
+        # Opening the streams would take several times as long as reading the file.
+        yield file.content.decode("utf-8", "surrogateescape")
+        return
     with open_utf8(path, encoding) as stream:
         if stream.peek().count(0) > 1 + MOST_ZEROS_SHARE * len(stream.peek()):
             raise has_zeros(str(path))
         text = io.TextIOWrapper(stream, "utf-8", "surrogateescape", newline="")
-        for suffix, document in _documents(_blocks(text), ending(path), note, ignored_marks):
-            yield _without_bad_lines(Sample(name + suffix, document), path, note)
+        yield from _blocks(text)
 
 
 def _blocks(text: io.TextIOWrapper) -> Iterator[str]:

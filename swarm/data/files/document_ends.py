@@ -38,7 +38,8 @@ BLANK_ROW = DocumentEnd("at each blank row", re.compile(r"\s*\Z"))
 
 def text_boundary(start: str, *, is_complete: bool) -> DocumentEnd:
     """The boundary in a text with this `start`. A few separators inside of lines are only mentions of that token."""
-    if not any(mark in start for mark in ("<", " = ")):  # many times faster than the patterns
+    has_marks = start.startswith(" = ") or any(mark in start for mark in ("<|end", "</s>", "\n = ", "\r = "))
+    if not has_marks:  # many times faster than the patterns
         return SEPARATOR
     rest, on_own_lines = SEPARATOR_LINE.pattern.subn("", start)
     inside_lines = len(SEPARATOR.pattern.findall(rest))

@@ -187,6 +187,12 @@ def open_utf8(path: Path, encoding: str = "") -> io.BufferedReader:
     return stream
 
 
+def is_bare_utf8(content: bytes) -> bool:
+    """Whether `open_utf8` certainly yields a file with this content as it is."""
+    marks = (LFS_POINTER, codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, *_ZLIB_SIGNATURES)
+    return not (content.startswith(marks) or _SIGNATURE.match(content) or b"\0" in content)
+
+
 def open_lines(path: Path, encoding: str = "") -> io.BufferedReader:
     """Open a file as `open_utf8` does, but turn lines that end in CR alone, as on classic Mac OS, into lines that end
     in LF."""

@@ -5,7 +5,7 @@ import fnmatch
 import glob
 import os
 import stat
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from itertools import dropwhile
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,14 +22,16 @@ class FileStatus(NamedTuple):
 
 
 @contextlib.contextmanager
-def listing_once() -> Iterator[None]:
-    """Examine each folder and file only once within the block, so that later changes are not seen. So what is trained
-    on must be listed after any question to the user, who may edit the folder before answering."""
+def listing_once(earlier: Mapping[Hashable, Any] = frozendict()) -> Iterator[None]:
+    """Examine each folder and file only once within the block, so that later changes are not seen. Call `end_listing`
+    at a question or a pause, during which the user may edit the folder.
+
+    `earlier` has results of `remember` that need not be computed again."""
     global _known
     if _known is not None:
         yield
         return
-    _known = {}
+    _known = dict(earlier)
     try:
         yield
     finally:

@@ -63,6 +63,8 @@ class LocalFiles:
 
     def __init__(self) -> None:
         self._sizes: dict[Path, int] = {}
+        self.last_found: dict[Hashable, _Found] = {}
+        """With `listing_once(last_found)`, the same files are found again without a listing."""
 
     def problem(self) -> ConfigError | None:
         """The reason why the run's text may not be read, or None if it may."""
@@ -82,6 +84,7 @@ class LocalFiles:
         with listing_once():
             key = self._rules(), all_files, *map(os.path.expanduser, patterns)
             found = remember(key, lambda: self._find(patterns, all_files=all_files))
+        self.last_found[key] = found
         for warning in found.warnings:
             warn(warning)
         self._sizes |= found.sizes

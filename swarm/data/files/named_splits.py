@@ -76,7 +76,7 @@ def doubtful_files(names: Sequence[str]) -> list[str]:
 
 def _doubtful(names: Sequence[str]) -> list[str]:
     places = {name: _split_of_place(name) for name in names}
-    marks = places | {name: split_named(name) for name in names if ending(Path(name)) in TABLES + TEXTS}
+    marks = {name: _split_if_kind(_WORD, _separate_words(name), TABLES + TEXTS) or places[name] for name in names}
     has_splits = "train" in marks.values() or {"validation", "test"} <= {*places.values()}
     return [name for name, mark in marks.items() if mark not in ("", "train")] if has_splits else []
 
@@ -91,7 +91,7 @@ def _with_places(marks: list[str], names: list[str], paths: list[Path]) -> list[
 
 
 def _split_of_place(name: str) -> str:
-    return _last_split(_PLACE, name) if ending(Path(name)) in _DATA_ENDINGS else ""
+    return _split_if_kind(_PLACE, name, _DATA_ENDINGS)
 
 
 def _data_sizes(paths: list[Path]) -> list[int]:
@@ -102,7 +102,7 @@ def _weighed_marks(names: list[str], paths: list[Path]) -> list[str]:
     """The split of each file. Names that differ only in that word, as Tales-train.txt and Tales-valid.txt do, count if
     such files hold most of the text."""
     marks = [_split_of(name) for name in names]
-    words = [_last_split(_WORD, name) if ending(Path(name)) in TEXTS else "" for name in names]
+    words = [_split_if_kind(_WORD, name, TEXTS) for name in names]
     if "train" not in marks + words:
         return marks
     sizes = _data_sizes(paths)
@@ -120,8 +120,13 @@ def _weighed_marks(names: list[str], paths: list[Path]) -> list[str]:
 def _split_of(name: str) -> str:
     """ "train", "validation", "test" or "". The last word decides, as in train_data/test.csv. Titles of documents have
     such words by chance, so only a whole component of their path counts."""
-    kind = ending(Path(name))
-    return _last_split(_WORD if kind in TABLES else _COMPONENT, name) if kind in TABLES + TEXTS else ""
+    return _split_if_kind(_WORD, name, TABLES) or _split_if_kind(_COMPONENT, name, TEXTS)
+
+
+def _split_if_kind(pattern: re.Pattern[str], name: str, endings: Sequence[str]) -> str:
+    """The extension is checked last, since that is slower, and few of many files have such a word."""
+    split = _last_split(pattern, name)
+    return split if split and ending(Path(name)) in endings else ""
 
 
 def is_split_column(name: str) -> bool:

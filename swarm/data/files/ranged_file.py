@@ -80,7 +80,7 @@ class SmallFile:
         self.suffix = path.suffix
         self.stat = path.stat
         self._location = str(path)
-        self._content = path.read_bytes()
+        self.content = path.read_bytes()
 
     def __str__(self) -> str:
         return self._location
@@ -89,10 +89,10 @@ class SmallFile:
         return cast(Path, self)
 
     def is_utf8(self) -> bool:
-        return self._content.decode("utf-8", "ignore").encode() == self._content
+        return self.content.decode("utf-8", "ignore").encode() == self.content
 
     def open(self, mode: str = "rb", buffering: int = 0) -> io.BytesIO:
-        return io.BytesIO(self._content)
+        return io.BytesIO(self.content)
 
 
 class _RangeStream(io.RawIOBase):

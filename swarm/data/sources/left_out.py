@@ -89,7 +89,7 @@ class LeftOut:
         self._is_sound = False
         """Whether all files have been read, and the last check has passed."""
         self._warn_at = 1
-        self._remarks: dict[int, Counter[str]] = {}
+        self._remarks: dict[int, dict[str, int]] = {}
         self._reported: set[str] = set()
 
     def keep_good(
@@ -105,7 +105,7 @@ class LeftOut:
         error: ConfigError | None = None
         is_cut, count_at = False, 1
         before = self._tallies.get(file)
-        remarks: Counter[str] = Counter()
+        remarks: dict[str, int] = {}
 
         def note(remark: str) -> None:
             if isinstance(remark, Finding):
@@ -146,7 +146,7 @@ class LeftOut:
         self._warn_if_new()
         self._count_remarks(file, remarks)
 
-    def _count_remarks(self, file: int, remarks: Counter[str]) -> None:
+    def _count_remarks(self, file: int, remarks: dict[str, int]) -> None:
         """Reports the remarks on all files, with their counts, when the last one has been read."""
         with self._lock:
             is_new = file not in self._remarks

@@ -176,7 +176,11 @@ def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles
         read = partial(_read_file, path, name, readings, form)
         return ShardFile(name, stamp, read, sections, size, lambda: (path, _reading_of(path, name, readings)))
 
-    return [describe(name, path) for name, path in paths]
+    def describe_all() -> list[ShardFile]:
+        return [describe(name, path) for name, path in paths]
+
+    # The sections of a streamed file have a position, which two readers cannot share.
+    return describe_all() if source.streaming else remember(("files", form, columns, *paths), describe_all)
 
 
 def _read_file(

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from types import FrameType
 
 from swarm.config import PeerConfig
+from swarm.data.files.listing import end_listing
 from swarm.errors import ConfigError, NotAdmitted
 from swarm.host.processes import STACK_SIGNALS, STOPS, parent_check, terminate_main_thread
 from swarm.host.program import import_quickly, print_stderr
@@ -72,6 +73,7 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
         if asked:
             return DONE
         current = _fork(config, live, ready)
+        end_listing()  # The next peer must see the files as they are then.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
         code = os.waitstatus_to_exitcode(os.waitpid(current, 0)[1])
         current = 0

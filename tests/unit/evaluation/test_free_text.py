@@ -1,6 +1,7 @@
 """Free text is scored by its overlap, and a user's metric gets the columns of each row."""
 
 import json
+import os
 from dataclasses import replace
 
 import pytest
@@ -15,6 +16,7 @@ from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.offline.evaluation_report import report_lines
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.ui.scorecard_text import score_line
+from tests.unit.data.files.test_listing import counted
 from tests.unit.evaluation.test_comparison import dataset_of, report
 from tests.unit.inference.support import make_home, make_weights
 from tests.unit.post_training.support import run_of, write_rows
@@ -150,3 +152,14 @@ def test_a_run_that_holds_out_only_prompts_reports_no_loss(tmp_path, capsys):
     assert not found.keys() & {"perplexity", "nats_per_token"} and "--tasks" in found["warnings"][0]
     assert export.main([str(tmp_path / "out"), "--home", str(home), "--evaluate", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["held_out_loss"] is None
+
+
+def test_validation_does_not_list_the_folder_again(tmp_path, monkeypatch):
+    (tmp_path / "rows").mkdir()
+    (tmp_path / "rows" / "a.txt").write_text(" ".join(SENTENCES))
+    source, files = SourceConfig(files=[str(tmp_path / "rows")], held_out_percent=20), LocalFiles()
+    run = replace(run_of("dpo"), sources={"rows": source}, phases=[])
+    files.find(source.files)
+    listed = counted(monkeypatch, os, "scandir")
+    assert ValidationSet(run, files=files, base=None, cache=None).dataset.examples
+    assert not listed[str(tmp_path / "rows")]
