@@ -27,7 +27,7 @@ from typing import Any
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.evaluation.offline.card_note import CardNote
 from swarm.host.libraries.installation import require
-from swarm.host.program import CommandParser, guarded, print_stderr
+from swarm.host.program import CommandParser, guarded, import_quickly, print_stderr
 lazy from swarm.config import RunConfig
 lazy from swarm.config.data import BUILTIN_REWARDS, check_encoding
 lazy from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -68,6 +68,7 @@ def main(argv: Sequence[str] | None = None, *, labels: Sequence[str] | None = No
 def run(options: argparse.Namespace) -> int:
     check_encoding(options.encoding or "")
     check_target(options.target)
+    import_quickly(["swarm.inference.opened_model"])
     with open_model(
         options.target,
         initial_peers=options.initial_peers,

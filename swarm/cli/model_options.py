@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from swarm.host.program import add_join_timeout, default_home, print_wrapped
+from swarm.host.program import add_join_timeout, default_home, import_quickly, print_wrapped
 lazy from swarm.host.hub.hub_client import prefer_cache
 lazy from swarm.inference.global_weights import Which
 lazy from swarm.inference.model_target import check_target
@@ -47,6 +47,7 @@ def add_system_option(parser: argparse.ArgumentParser) -> None:
 def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
     """The model that the options name, with their system prompt. Raises SwarmError."""
     check_target(options.target)
+    import_quickly(["swarm.inference.opened_model"])
     with (
         prefer_cache(except_for=str(options.target)),
         open_model(

@@ -22,7 +22,7 @@ from typing import Any
 from swarm.config import ModelConfig, RunConfig, load_run
 from swarm.errors import ConfigError
 from swarm.host.presets import run_file
-from swarm.host.program import CommandParser, guarded, print_wrapped
+from swarm.host.program import CommandParser, guarded, import_quickly, print_wrapped
 from swarm.plan.hardware import GIB, UTILIZATION, HardwareSpec, hardware_spec
 from swarm.plan.report import DAY_S, format_plan
 from swarm.units import format_bytes, parse_bytes, parse_count
@@ -85,6 +85,7 @@ def run(options: argparse.Namespace) -> int:
 def plan(options: argparse.Namespace) -> dict[str, Any]:
     """Compute all figures of the plan, as plain data. Raises ConfigError."""
     check_plan_options(options)
+    import_quickly(["swarm.plan.needs", "swarm.launch.model_details"])
     machines = machines_of(options)
     found = topology_of(options)
     replicas = options.replicas or min(REPLICAS, len(found) if found and len(found) > 1 else REPLICAS)

@@ -26,10 +26,10 @@ from swarm.network.wire.records import PeerIdText, Strict
 from swarm.peer.invitations.access_file import save_changes
 from swarm.peer.invitations.invitation import invite_line
 from swarm.peer.invitations.inviting import needs_own_text
-from swarm.peer.result.delivery import collect_earlier_runs
 from swarm.units import DURATIONS, printable
 lazy from swarm.peer.join.arrive import SwarmConnection
 lazy from swarm.peer.participant import BaseParticipant
+lazy from swarm.peer.result.delivery import collect_earlier_runs
 
 ANNOUNCE_S = 2.0
 LAST_POST_S = 3.0

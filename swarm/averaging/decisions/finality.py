@@ -5,8 +5,8 @@ Finality follows from the state and the owner's signed amendment, so all peers d
 """
 
 from swarm.averaging.state.control import Amendment, Changes
-from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
+lazy from swarm.averaging.state.global_state import GlobalState
 
 
 def total_tokens(run: RunConfig, changes: Changes) -> int:

@@ -5,6 +5,8 @@ import dataclasses
 import io
 import json
 import shutil
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -323,3 +325,9 @@ def test_a_stop_does_not_ask_for_the_tokens_that_a_rollback_discards(tmp_path):
     for words in ("rollback --to 2", "stop"):
         assert main([*words.split(), "--home", str(tmp_path)]) == 0
     assert RunStore(folder).stopped_tokens() == 0
+
+
+def test_a_change_and_a_removal_need_no_torch():
+    modules = "swarm.cli.support.run_length, swarm.private_data.removal_cost, swarm.groups.announcer"
+    program = f"import sys, {modules}; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", program]).returncode == 0
