@@ -21,10 +21,13 @@ from torch import Tensor
 from swarm.codec import reference
 from swarm.codec.packing import EIGHT, FOUR, TWO
 from swarm.errors import one_line
+from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
 
 KERNELS = "swarm.codec.kernels"
 DIGEST_FILE = "digest"
 TRIAL_BLOCKS = 67
+FEWEST_RUN_VALUES = 150_000_000
+"""The kernels save about 35 ns for each value of a round, and compiling them takes at least 5 s"""
 
 log = logging.getLogger(__name__)
 _on_cpu: ModuleType = reference
@@ -33,6 +36,11 @@ _on_cpu: ModuleType = reference
 def arithmetic_for(values: Tensor) -> ModuleType:
     """The fastest module with the functions of reference.py for these values."""
     return _on_cpu if values.is_cpu else reference
+
+
+def repays_kernels(values: int, rounds: float) -> bool:
+    """Whether a peer gains from the kernels, if its run has this many rounds of this many values."""
+    return values >= FEWEST_KERNEL_VALUES and values * rounds >= FEWEST_RUN_VALUES
 
 
 def use_kernels(cache: Path | None = None) -> str:

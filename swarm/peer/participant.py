@@ -34,13 +34,12 @@ from swarm.averaging.state.vectors import SMALL_VALUES
 from swarm.checkpoint.amendment_file import save_if_newer
 from swarm.checkpoint.autosave import Autosave
 from swarm.checkpoint.saver import ReadText, Saver
-from swarm.codec.compiled import use_kernels
+from swarm.codec.compiled import repays_kernels, use_kernels
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, StateError, SwarmError
 from swarm.events import Activity, Bus, Check
 from swarm.home.home import Home
 from swarm.home.unwritten import RecordWatch
-from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
 from swarm.host.hardware.device import available_bytes
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.model.specs import FragmentSpec
@@ -476,7 +475,9 @@ class BaseParticipant(ABC):
         """
         began = time.monotonic()
         numels = [fragment_layout(fragment).numel for fragment in weights.fragments]
-        if sum(numels) >= FEWEST_KERNEL_VALUES and (problem := use_kernels(self.home.path / "cache" / "kernels")):
+        total_tokens = self.entry.store.schedule().total_tokens or self.run.train.total_tokens
+        rounds = total_tokens / self.run.averaging.tokens_per_round
+        if repays_kernels(sum(numels), rounds) and (problem := use_kernels(self.home.path / "cache" / "kernels")):
             self.bus.warn(problem)
         context = self.context(retention, has_large_fragments=max(numels, default=0) > SMALL_VALUES)
         restored = restore_state(

@@ -41,5 +41,8 @@ def _is_copy(value: object, parameter: torch.Tensor) -> bool:
     value = local_part(value) if isinstance(value, torch.Tensor) else value
     if not (type(value) is torch.Tensor and value.is_floating_point() and value.shape == parameter.shape):
         return False
-    distance = (parameter - value.to(parameter)).norm()
-    return value.numel() >= FEWEST_COMPARED_VALUES and bool(distance < MAX_COPY_DISTANCE * parameter.norm())
+    if value.numel() < FEWEST_COMPARED_VALUES:
+        return False
+    limit = MAX_COPY_DISTANCE * parameter.norm()
+    # Each round asks this, and the first rows of a moment are already too far away.
+    return all((parameter[:rows] - value[:rows].to(parameter)).norm() < limit for rows in (len(value) // 16, None))

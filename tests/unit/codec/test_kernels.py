@@ -150,3 +150,8 @@ def test_a_small_round_does_not_import_numba():
         "compress.compress_values(torch.ones(256), 0, 1); assert 'numba' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_neither_a_small_model_nor_a_run_of_few_rounds_waits_for_the_compiler():
+    cases = (14_000_000, 200), (14_000_000, 3), (1_000_000, 10_000), (1_000_000_000, 1)
+    assert [compiled.repays_kernels(*case) for case in cases] == [True, False, False, True]
