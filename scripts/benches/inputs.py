@@ -200,7 +200,7 @@ def long_rows(options: argparse.Namespace, rows: list[Row], folder: Path) -> Ite
         with started(options.model, data, *cuts) as (pid, events):
             for event in events:
                 if event.get("name") == "memory" and (
-                    found := re.search(r"main memory +([\d.]+) ([GM])B", event["text"])
+                    found := re.search(r"(?s).*(?:main memory +|up to )([\d.]+) ([GM])B", event["text"])
                 ):
                     planned = planned or float(found[1]) / (1 if found[2] == "G" else 1000)
                 if event["event"] == "complete" or (event["event"] == "progress" and event["tokens"] > TRAINED_TOKENS):

@@ -206,8 +206,10 @@ class RoundContext:
 
     def keeps_step(self) -> bool:
         """Return whether rounds fall on fixed steps, so that the run can be repeated. Any thread may call it."""
-        if self.lone_token_s <= 0:
-            return False
+        return self.lone_token_s > 0 and self.is_alone()
+
+    def is_alone(self) -> bool:
+        """Return whether no other peer that trains is alive."""
         return not any(status.role == "trainer" for status in self.directory.alive().values())
 
     def watch_writes(self, user: WeightUser) -> None:

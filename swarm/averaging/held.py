@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from swarm.averaging.commits.apply import CommitApplier
 from swarm.averaging.context import RoundContext
 from swarm.averaging.fragment import FragmentAverager
+from swarm.averaging.state import vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.network.wire.records import Tip
 
@@ -53,9 +54,13 @@ class HeldFragments(dict[int, FragmentAverager]):
         return tips_of(self.states(), self._context.run.fragments) if self.is_serving else []
 
     def has_room_for(self, fragment: int) -> bool:
-        """Return whether there is memory for a round of this fragment, in addition to those in progress."""
-        in_rounds = {index for index, held in self.items() if held.rounds.is_in_round()}
-        return len(in_rounds - {fragment}) < self._context.retention.max_rounds
+        """Return whether there is memory for a round of this fragment, in addition to those in progress.
+
+        A peer that is alone on a CPU has no line to keep busy, so it takes the rounds of large fragments one by one."""
+        others = [held for index, held in self.items() if index != fragment and held.rounds.is_in_round()]
+        if any(held.applier.layout.numel > vectors.SMALL_VALUES for held in others) and self._context.keeps_step():
+            return False
+        return len(others) < self._context.retention.max_rounds
 
 
 def tips_of(states: Iterable[GlobalState], num_fragments: int) -> list[Tip | None]:

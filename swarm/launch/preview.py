@@ -400,13 +400,11 @@ def _memory_with_long_rows(
 def _memory(plan: HoldingPlan) -> Iterator[str]:
     """What this peer needs for its own training, and what it may take beyond that to serve others."""
     most = plan.memory_plan
-    needed = plan.needed
     gpu = f" and {format_bytes(most.gpu_limit_bytes)} on the GPU" if most.gpu_bytes else ""
     available = f"{format_bytes(most.main_limit_bytes)}{gpu} available"
-    yield from _item("memory", f"needs {needed.summary} ({available}) for {plan.description}")
-    if most.summary != needed.summary:
-        use = "while it serves newcomers, or peers that hold only a part of the model"
-        yield from _item("", f"optional: up to {most.summary} in all, {use}. --max-memory limits that")
+    yield from _item("memory", f"{plan.memory_summary} ({available}) for {plan.description}")
+    if plan.optional_memory:
+        yield from _item("", plan.optional_memory)
 
 
 def _item(name: str, text: str) -> list[str]:

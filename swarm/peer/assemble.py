@@ -140,7 +140,7 @@ class PartBuilder:
         serve_blocks(network.endpoint, [fragment.blocks for fragment in held.all_fragments])
         for note in filter(None, (slow_base_note(entry.run, device), slow_attention_note(held.model, device))):
             self._say(note)
-        text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
+        text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_table}"
         self._bus.emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
         if plan.memory_plan.fits:
             entry.store.fitted_version.write_soon(VERSION)

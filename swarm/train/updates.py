@@ -73,7 +73,9 @@ class Updates:
     def train(self, step: TrainingStep, batch: Batch, *, scale: float = 1.0) -> StepResult:
         """Train the whole model on a batch of this peer's own text."""
         if self._run.averaging.method.has_inner_steps:
-            return step.run(batch, self.prepare_update(batch.numel(), lr_scale=scale).apply)
+            result = step.run(batch, self.prepare_update(batch.numel(), lr_scale=scale).apply)
+            self.fragments.zero_grad()  # A round or a validation may follow, and can use their memory.
+            return result
 
         def clip_and_hand_over(indices: Collection[int]) -> None:
             self.fragments.clip(indices)

@@ -254,7 +254,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def table(result: Mapping[str, Any]) -> str:
     def row(process: Mapping[str, Any]) -> list[str]:
-        planned = re.search(r"^main memory +(\S+ \S+)", process.get("plan", ""), re.MULTILINE)
+        planned = re.search(r"(?s).*(?:\nmain memory +|up to )(\S+ \S+)", process.get("plan", ""))
         return [
             process["name"],
             f"{process['seconds']:.0f}",

@@ -360,10 +360,16 @@ class CommitApplier:
             abandoned = tuple(part for part in kept if part not in taken)
             taken = kept
 
+        # A lone peer has no rival, so only a small fragment is worth a second copy for one that may appear.
+        is_unrivaled = commit.signers == {me} and self.context.is_alone()
+        may_be_replaced = not is_unrivaled or self.layout.numel <= vectors.SMALL_VALUES
+
         def move() -> int:
             if replaces:
                 self.ledger.undo_commit()
-            self.ledger.apply(state, commit.proposal.id, included=bool(kept), kept=taken, shift=shift)
+            self.ledger.apply(
+                state, commit.proposal.id, included=bool(kept), kept=taken, shift=shift, may_be_replaced=may_be_replaced
+            )
             if abandoned:
                 self.ledger.discard_parts(abandoned)
             return self._drift_age.discard_if_stale(run, took_part=me in commit.signers, replaces=replaces)

@@ -256,9 +256,12 @@ class Ledger:
         included: bool,
         kept: KeptShares = (),
         shift: torch.Tensor | None = None,
+        may_be_replaced: bool = True,
     ) -> None:
         """Move on to `state`, which the commit of `proposal_id` made. `included` says that it has this peer's
-        contribution, and `kept` how much of it: the rest stays in the drift. `shift`: see `Drift.move`."""
+        contribution, and `kept` how much of it: the rest stays in the drift. `shift`: see `Drift.move`. The state
+        before it is kept only if the commit `may_be_replaced` by a better one."""
+        keeps_previous = self._retention.keeps_previous and may_be_replaced
         contribution = self._contribution_to(proposal_id) if included else None
         if contribution is not None and kept != contribution.kept:
             contribution = self._contributions[proposal_id] = replace(contribution, kept=kept)
@@ -267,9 +270,9 @@ class Ledger:
         if contribution is not None:
             self._absorb(contribution)
             self._absorbed.extend(all_sent([contribution]))
-        self.state, self._applied = state, applied if self._retention.keeps_previous else None
+        self.state, self._applied = state, applied if keeps_previous else None
         # a proposal of this version may still replace the applied commit; older ones can only be in another history
-        oldest = state.version if self._retention.keeps_previous else state.version + 1
+        oldest = state.version if keeps_previous else state.version + 1
         absorbed = {old.proposal_id for old in self._absorbed}
         for key, other in list(self._contributions.items()):
             if other.version < oldest:

@@ -7,7 +7,7 @@ shows whether greedy decoding would reproduce the row's answer.
 
 import gc
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -17,7 +17,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.checkpoint.scores.verdict import FEWEST_ROWS
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
@@ -34,8 +34,9 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton
 from swarm.model.tensors import named_tensors
 from swarm.model.weights.initial_weights import is_sliceable, open_initial_weights
+from swarm.model.weights.weight_slices import ReadValues
 from swarm.train.base_cache import BaseCache
-from swarm.train.held_model import HeldModel, build_held_model, is_run_start, load_states, matches_start
+from swarm.train.held_model import HeldModel, build_held_model, is_run_start, load_states
 from swarm.train.state_weights import state_reader, unstored_state
 
 BASE_BYTES = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
@@ -54,7 +55,7 @@ class StoredModelScorer:
     cache: BaseCache | None = None
 
     def fits(self, free_bytes: float) -> bool:
-        """A model that is built has its weights, and a state with a copy of them and their momentum."""
+        """The trained states stay in memory beside the model that is built."""
         lora = self.run.model.lora
         frozen = 0 if lora is None else BASE_BYTES[lora.base] * sum(frozen_counts(build_skeleton(self.run)).values())
         trained = sum(state.weights.nbytes for state in self.states) * (2 + outer_step.num_buffers(self.run))
@@ -83,20 +84,29 @@ class StoredModelScorer:
             return None
         initial = open_initial_weights(run, weights_from=self.base, readable=is_original)
         layouts = {one.index: fragment_layout(one) for one in fragments_of(run, initial.stage.model)}
-        num_buffers = outer_step.num_buffers(run)
-        starts = (unstored_state(index, layout, initial.read, num_buffers) for index, layout in layouts.items())
-        if is_original and not all(is_run_start(run, state) for state in starts):
+        if is_original and not self._is_start(layouts, initial.read):
             return None
         read = initial.read if is_original else state_reader(layouts, self.states)
         return LayerwiseModel(run, dict(named_tensors(initial.stage.model)), read, self.device, dtype)
 
     def _build(self, part: tuple[int, int]) -> tuple[HeldModel, bool]:
         """The fragments at the start of the run, and whether they have its real initial weights."""
-        held = build_held_model(self.run, part=part, weights_from=self.base, device=self.device, cache=self.cache)
-        is_original = self.run.model.lora is not None or all(matches_start(self.run, held).values())
-        held.states.clear()
+        held = build_held_model(
+            self.run, part=part, weights_from=self.base, device=self.device, cache=self.cache, with_states=False
+        )
         torch.nn.Module.to(held.model, self.device).train(False)
-        return held, is_original
+        tensors = dict(named_tensors(held.model))
+
+        def read(name: str, start: int, end: int) -> torch.Tensor:
+            return tensors[name].detach().flatten()[start:end]
+
+        return held, self.run.model.lora is not None or self._is_start(held.layouts, read)
+
+    def _is_start(self, layouts: Mapping[int, FragmentLayout], read: ReadValues) -> bool:
+        """Whether these are the run's initial weights. Their states would double the memory, so they are not stored."""
+        num_buffers = outer_step.num_buffers(self.run)
+        starts = (unstored_state(index, layout, read, num_buffers) for index, layout in layouts.items())
+        return all(is_run_start(self.run, state) for state in starts)
 
     @torch.no_grad()
     def measure_by_fragment(

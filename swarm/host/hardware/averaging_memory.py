@@ -29,9 +29,11 @@ SPARE_BYTES = 9
 result"""
 
 
-def averaging_rows(size: StageSize, work: Workload) -> list[tuple[str, int]]:
-    """The label and the bytes of each item."""
+def averaging_rows(size: StageSize, work: Workload, freed_bytes: int = 0) -> list[tuple[str, int]]:
+    """The label and the bytes of each item. `freed_bytes`: what a lone peer's step leaves to the round after it."""
     keep = work.retention
+    if work.is_alone and not keep.in_files:
+        return _alone_in_memory(size, work, freed_bytes)
     state = (1 + work.buffers) * FP32_BYTES
     shifts = keep.shift_bytes(size.num_parameters, size.largest_fragment, size.num_fragments)
     rows = _in_files(size, work) if keep.in_files and not work.is_sync else _in_memory(size, work)
@@ -57,27 +59,54 @@ def _in_files(size: StageSize, work: Workload) -> list[tuple[str, int]]:
 
 def _in_memory(size: StageSize, work: Workload) -> list[tuple[str, int]]:
     keep = work.retention
-    values = size.num_parameters
+    state = (1 + work.buffers) * FP32_BYTES
+    rounds = size.num_fragments if work.is_sync else min(keep.max_rounds, size.num_fragments)
+    return [
+        *_lasting_state(size, work),
+        ("older versions", keep.keeps_previous * size.num_parameters * state),  # Ledger
+        ("gradients waiting for a round", 2 * size.num_parameters * FP32_BYTES * work.is_sync),  # GradientAccumulator
+        (f"{rounds} {'round' if rounds == 1 else 'rounds'} in progress", math.ceil(rounds * _round_bytes(size, work))),
+        ("a checkpoint being written", 2 * size.largest_fragment * state),  # Autosave: versions that are replaced
+    ]
+
+
+def _alone_in_memory(size: StageSize, work: Workload, freed_bytes: int) -> list[tuple[str, int]]:
+    """A lone peer keeps no older versions, and writes each shift before its next step."""
+    shift = size.largest_fragment * FP32_BYTES
+    being_saved = shift * (1 + work.buffers)
+    one_round = math.ceil(_round_bytes(size, work)) + shift + being_saved
+    return [
+        *_lasting_state(size, work),
+        ("a round and a checkpoint", max(0, one_round - freed_bytes)),
+        ("round results", work.retention.results_bytes),
+    ]
+
+
+def _round_bytes(size: StageSize, work: Workload) -> float:
     largest = size.largest_fragment
     state = (1 + work.buffers) * FP32_BYTES
     encoded = work.averaging_bits / 8
-    feedback = int(work.averaging_bits < 32)
     copied = largest if work.is_sync else min(largest, SMALL_VALUES)
     one_round: float = copied * (SMALL_ROUND_BYTES + FP32_BYTES * work.buffers)
     if copied < largest:
         one_round = max(one_round, _part_bytes(largest) + largest * (state + ENCODED_COPIES * encoded))
+    return one_round
+
+
+def _lasting_state(size: StageSize, work: Workload) -> list[tuple[str, int]]:
+    keep = work.retention
+    values = size.num_parameters
+    state = (1 + work.buffers) * FP32_BYTES
+    encoded = work.averaging_bits / 8
+    feedback = int(work.averaging_bits < (8 if work.is_alone else 32))  # one contribution of 8 bits leaves no error
+    histories = 1 if work.is_alone else 2
     own = max(keep.own_contribution_values * size.num_fragments, keep.min_own_contributions * values)
-    rounds = size.num_fragments if work.is_sync else min(keep.max_rounds, size.num_fragments)
     # Ledger: those in this peer's history, and those that may be in another. A lone peer's have 8 bits
-    own_bytes = min(own, MAX_OWN_CONTRIBUTIONS * values) * max(1.0, 2 * encoded)
+    own_bytes = min(own, MAX_OWN_CONTRIBUTIONS * values) * max(1.0, histories * encoded)
     return [
         ("global weights and momentum" if work.buffers else "global weights", values * state),  # GlobalState
-        ("older versions", keep.keeps_previous * values * state),  # Ledger
         ("error feedback", values * feedback),  # PartReducer
-        ("gradients waiting for a round", 2 * values * FP32_BYTES if work.is_sync else 0),  # GradientAccumulator
         ("own contributions", math.ceil(own_bytes)),
-        (f"{rounds} {'round' if rounds == 1 else 'rounds'} in progress", math.ceil(rounds * one_round)),
-        ("a checkpoint being written", 2 * largest * state),  # Autosave: versions that are replaced meanwhile
     ]
 
 

@@ -101,7 +101,8 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     Without a GPU everything is in main memory. Averaging always is (I1: fp32 on the CPU). Rows of 0 bytes are left
     out."""
     step = _offloaded_step(size, work) if work.offloads_layers else _resident_step(size, work)
-    rows = [*_lasting(size, work), *step, *_averaging(size, work), *_validation(size, work)]
+    freed = sum(row.num_bytes for row in step) if work.is_alone and not work.keeps_heap else 0
+    rows = [*_lasting(size, work), *step, *_averaging(size, work, freed), *_validation(size, work)]
     rows.append(MemoryItem("extra for the precision check", _beyond_step(size, work), work.on_gpu))
     # a base is loaded before anything else is allocated
     loaded = ("program", "frozen base", "frozen base, streamed")
@@ -173,7 +174,7 @@ def _resident_step(size: StageSize, work: Workload) -> list[MemoryItem]:
     heap = int(HEAP_SHARE * activations(size, work)) + HEAP_BYTES_KEPT
     return [
         MemoryItem("weights in 16 bits", casts * n * BF16_BYTES, gpu),
-        MemoryItem("gradients", n * work.sum_bytes if work.batch_sequences else 0, gpu),
+        _gradients(size, work),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),
         # answers are sampled while there are no activations
         MemoryItem("key-value cache beyond that", max(0, work.cache_bytes - activations(size, work)), gpu),
@@ -187,6 +188,13 @@ def _resident_step(size: StageSize, work: Workload) -> list[MemoryItem]:
     ]  # fmt: skip
 
 
+def _gradients(size: StageSize, work: Workload) -> MemoryItem:
+    num_bytes = size.num_parameters * work.sum_bytes if work.batch_sequences else 0
+    if work.is_alone and not (work.keeps_heap or work.sums_passes):  # a single backward pass frees as it goes
+        return MemoryItem("gradients, beyond the activations", max(0, num_bytes - activations(size, work)), work.on_gpu)
+    return MemoryItem("gradients", num_bytes, work.on_gpu)
+
+
 def old_weight_values(size: StageSize, work: Workload) -> int:
     """A graph keeps the weights that it was built on, and these change while microbatches are in flight: by inner
     steps, or, with one microbatch in flight, by rounds of one or two fragments."""
@@ -195,8 +203,8 @@ def old_weight_values(size: StageSize, work: Workload) -> int:
     return size.num_parameters * math.ceil(work.microbatches_in_flight / work.microbatches_per_step)
 
 
-def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
-    return [MemoryItem(what, num_bytes, False) for what, num_bytes in averaging_rows(size, work)]
+def _averaging(size: StageSize, work: Workload, freed_bytes: int) -> list[MemoryItem]:
+    return [MemoryItem(what, num_bytes, False) for what, num_bytes in averaging_rows(size, work, freed_bytes)]
 
 
 def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:

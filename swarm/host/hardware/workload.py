@@ -172,6 +172,8 @@ class Workload:
     """Whether the run's layers can be computed one by one"""
     copies_fragments: bool = False
     """Whether an offloaded fragment is copied before it computes, which a CPU need not do"""
+    is_alone: bool = False
+    """Whether the peer is alone on a CPU, with large fragments. Their rounds then run one by one, between two steps"""
 
     @property
     def cache_bytes(self) -> int:

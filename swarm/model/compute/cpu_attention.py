@@ -1,9 +1,9 @@
-"""Works around two weaknesses of torch's fused attention on CPUs.
+"""Works around three weaknesses of torch's fused attention on CPUs.
 
 On some CPUs, its backward pass is much slower in bfloat16, although their matrix products are faster. Attention is then
 computed in fp32 (train/checks/cpu_precision.py). And it skips masked keys only in tiles of 512, so it
 computes twice the pairs that a causal row of that length needs. A compiled block therefore attends in slices of
-queries.
+queries. With dropout it is not fused at all, so dropout_attention.py takes its place.
 """
 
 from typing import Any
@@ -16,6 +16,7 @@ from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from swarm.model.compute.autocast import product_dtype
+from swarm.model.compute.dropout_attention import attend_with_dropout
 from swarm.model.compute.packed_mask import widened_mask
 
 SLICE_QUERIES = 128
@@ -28,8 +29,7 @@ def has_fp32_attention() -> bool:
 
 def set_fp32_attention(enabled: bool) -> None:
     """Choose whether attention computes in fp32. Applies to all models of this process."""
-    if enabled != has_fp32_attention():
-        AttentionInterface.register("sdpa", _attention if enabled else sdpa_attention_forward)
+    AttentionInterface.register("sdpa", _attention if enabled else _sliced_attention)
 
 
 def slice_compiled_attention() -> None:
@@ -49,6 +49,10 @@ def _sliced_attention(
 ) -> Any:
     length = query.shape[2]
     is_causal = attention_mask is None and key.shape[2] == length and getattr(module, "is_causal", False)
+    is_plain = kwargs.get("is_causal") is not False and kwargs.get("position_bias") is None
+    if kwargs.get("dropout") and query.is_cpu and is_causal and is_plain:
+        result = attend_with_dropout(query, key, value, kwargs["dropout"], kwargs.get("scaling"))
+        return result.transpose(1, 2).contiguous(), None
     gains = query.is_cpu and SLICED_LENGTHS.start <= length < SLICED_LENGTHS.stop
     if not (torch.compiler.is_compiling() and is_causal and gains) or kwargs.get("dropout"):
         return sdpa_attention_forward(module, query, key, value, attention_mask, *args, **kwargs)

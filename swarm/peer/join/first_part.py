@@ -52,7 +52,7 @@ def plan_part(
     )
     _check_can_be_cut(plan)
     limit_device_memory(device, config.max_gpu_memory or config.max_memory)
-    if plan.planner.memory_mode.retention.is_frugal:
+    if plan.planner.memory_mode.returns_memory:
         return_freed_memory()
     elif device.type == "cpu" and 2 * plan.needed.main_bytes <= plan.memory_plan.main_limit_bytes:
         keep_freed_memory()

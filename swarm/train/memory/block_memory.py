@@ -26,6 +26,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from swarm.host.hardware.workload import BlockBytes
+from swarm.model.compute.dropout_attention import attend_with_dropout
 from swarm.model.compute.grouped_attention import repeat_heads
 from swarm.model.compute.segment_attention import takes_positions
 from swarm.model.fragments import find_blocks
@@ -146,6 +147,11 @@ class _BlockCall(NamedTuple):
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
 
+    def without_mask(self, mask: torch.Tensor) -> _BlockCall:
+        """Some models, such as GPT-2, pass the mask by position."""
+        args = tuple(None if one is mask else one for one in self.args)
+        return _BlockCall(args, {key: None if key == "attention_mask" else one for key, one in self.kwargs.items()})
+
 
 class _CallsDone(Exception):
     """Ends the model's forward pass at the last block of interest."""
@@ -169,9 +175,8 @@ def _trace(model: Any, setting: BlockSetting, mask: torch.dtype | None) -> list[
 
     def measure_all(attention_mask: torch.Tensor | None) -> list[BlockBytes]:
         calls = _calls_of(blocks, model, setting, {**inputs, "attention_mask": attention_mask})
-        for call in calls.values():
-            if drops_mask and "attention_mask" in call.kwargs:
-                call.kwargs["attention_mask"] = None
+        if drops_mask:
+            calls = {block: call.without_mask(scores) for block, call in calls.items()}
         return [_measure_call(model, block, calls[block], setting, batch) for block in blocks]
 
     try:
@@ -293,6 +298,8 @@ class _DeviceKernels(TorchFunctionMode):
         dropout_p: float = 0.0,
         **options: Any,
     ) -> Any:
+        if self._setting.device_type == "cpu" and dropout_p and options.get("is_causal"):
+            return attend_with_dropout(query, key, value, dropout_p, options.get("scale"))
         has_flash = self._setting.has_flash_attention and query.dtype != torch.float32
         if self._setting.device_type == "cuda" and not has_flash:  # see grouped_attention.py
             key, value = (repeat_heads(one, query.shape[1]) for one in (key, value))

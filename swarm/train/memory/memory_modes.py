@@ -93,6 +93,13 @@ class MemoryMode:
     """With offloading, the most sequences in a step. With 0, a step has those of the run"""
     validates_concurrently: bool = False
     """With the state in files, whether there is memory for a validation during a step"""
+    renews_pages: bool = False
+    """Whether a CPU takes new pages for each large tensor although it has memory to spare"""
+
+    @property
+    def returns_memory(self) -> bool:
+        """Whether freed blocks return to the system."""
+        return self.renews_pages or self.retention.is_frugal
 
     @property
     def splits_weights(self) -> bool:

@@ -12,6 +12,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import max_bits
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
+from swarm.host.hardware.averaging_memory import SMALL_VALUES
 from swarm.host.hardware.memory import MemoryPlan, old_weight_values, plan_memory, sampling_bytes
 from swarm.host.hardware.workload import BF16_BYTES, FP32_BYTES, BlockBytes, StageSize, StreamedBytes, Workload
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
@@ -91,11 +92,25 @@ class HoldingPlan:
         return self.planner.work.sequence_length
 
     @property
+    def is_whole(self) -> bool:
+        return self.fragment_span == (0, len(self.planner.sizes))
+
+    @property
     def needed(self) -> MemoryPlan:
         """The part of `memory_plan` that the peer's own training takes. The rest is used only on demand, by further
         microbatches."""
+        return self._own_training(self.planner.work)
+
+    @property
+    def needed_alone(self) -> MemoryPlan:
+        """The part of `needed` that the peer takes while no other peer trains."""
+        planner = self.planner
+        has_large_rounds = min(size.num_parameters for size in planner.sizes) > SMALL_VALUES
+        waits_for_rounds = self.is_whole and planner.device_type == "cpu" and not planner.work.is_sync
+        return self._own_training(replace(planner.work, is_alone=has_large_rounds and waits_for_rounds))
+
+    def _own_training(self, work: Workload) -> MemoryPlan:
         mode = self.planner.memory_mode
-        is_whole = self.fragment_span == (0, len(self.planner.sizes))
         run = self.planner.run
         kept = mode.retention
         sizes = self.planner.sizes[slice(*self.fragment_span)]
@@ -107,8 +122,8 @@ class HoldingPlan:
             results_bytes=min(kept.results_bytes, encoded_result_bytes(run, values)),
             own_contribution_values=min(kept.own_contribution_values, values // len(sizes)),
         )
-        alone = replace(self.planner, memory_mode=replace(mode, retention=kept))
-        return alone.memory_of(range(*self.fragment_span), 0 if is_whole else 1)
+        planner = replace(self.planner, work=work, memory_mode=replace(mode, retention=kept))
+        return planner.memory_of(range(*self.fragment_span), 0 if self.is_whole else 1)
 
     @property
     def has_room_for_float16(self) -> bool:
@@ -124,7 +139,23 @@ class HoldingPlan:
 
     @property
     def memory_summary(self) -> str:
-        return f"needs {self.needed.summary}"
+        alone, with_friends = self.needed_alone.summary, self.needed.summary
+        return f"needs {alone}" if alone == with_friends else f"needs {alone} alone, {with_friends} with friends"
+
+    @property
+    def optional_memory(self) -> str:
+        """Says what the peer may take beyond its needs. It is empty if that is nothing."""
+        if self.memory_plan.summary == self.needed.summary:
+            return ""
+        use = "while it serves newcomers, or peers that hold only a part of the model"
+        return f"optional: up to {self.memory_plan.summary} in all, {use}. --max-memory limits that"
+
+    @property
+    def memory_table(self) -> str:
+        """The items of the plan. A peer with the whole model seldom computes for others, so that gets only a line."""
+        if not (self.is_whole and self.memory_plan.fits):
+            return self.memory_plan.table()
+        return f"{self.needed_alone.table()}\n{self.optional_memory}".rstrip()
 
 
 @dataclass(frozen=True)
@@ -350,7 +381,7 @@ class MemoryPlanner:
             block=self._block,
             validates=self.validates and is_whole,
             validates_concurrently=mode.validates_concurrently,
-            keeps_heap=self.device_type == "cpu" and self._block is not None and not mode.retention.is_frugal,
+            keeps_heap=self.device_type == "cpu" and self._block is not None and not mode.returns_memory,
             chunk_targets=mode.chunk_targets,
             uses_fp16=mode.uses_fp16,
             lm_head_slice=SLICE_ROWS if is_sliced else 0,

@@ -30,6 +30,9 @@ from swarm.train.memory.microbatches import (
 )
 from swarm.train.memory.offload_modes import offload_modes
 
+THREAD_WIDTH = 384
+"""With this hidden size for each thread, new pages add about 6 % to the blocks of GPT-2, and save 0.6 GB"""
+
 
 class MemoryModeSelector:
     """Tries the memory modes that this machine can use, from the fastest to the one that takes least memory.
@@ -74,7 +77,7 @@ class MemoryModeSelector:
             if planner.memory_of(range(*part), least).fits:
                 planner = self._with_free_memory(planner, part, least)
                 if is_whole and planner.device_type == "cpu":
-                    planner = _with_smaller_passes(planner)
+                    planner = _with_smaller_heap(_with_smaller_passes(planner))
                 break
         if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
             faster = planner.with_mode(has_panels=True)
@@ -197,6 +200,14 @@ def _with_smaller_passes(planner: MemoryPlanner) -> MemoryPlanner:
     choices = [planner, *(planner.with_mode(forward_sequences=size) for size in sizes)]
     limit = choices[-1].memory_of(everything, 0).main_bytes + MINOR_GAIN_BYTES
     return next(one for one in choices if one.memory_of(everything, 0).main_bytes <= limit)
+
+
+def _with_smaller_heap(planner: MemoryPlanner) -> MemoryPlanner:
+    """A heap that is kept holds the activations beside the gradients, because its gaps are too small to be used again.
+    New pages cost little if each thread computes long on each of their bytes."""
+    mode = planner.memory_mode
+    is_wide = planner.work.hidden_size >= THREAD_WIDTH * torch.get_num_threads()
+    return planner.with_mode(renews_pages=is_wide and not (mode.adapters or mode.autocast))
 
 
 def _room_for_microbatches(planner: MemoryPlanner, part: StageSpan, least: int) -> tuple[int, ...]:

@@ -1,14 +1,17 @@
 """What the meta device measures of a block, against real tensors; and the plans for real models that follow."""
 
 import dataclasses
+from unittest import mock
 
 import pytest
 import torch
+from transformers import AttentionInterface
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.host.hardware.device import GPU_RESERVE
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.skeleton import build_skeleton
+from swarm.train.checks import cpu_precision
 from swarm.train.held_model import build_held_model
 from swarm.train.memory.block_memory import BlockMeter, BlockSetting
 from swarm.train.memory.memory_planner import planner_of
@@ -39,6 +42,13 @@ def run_of(config, *, lora=False, length=LENGTH, fragments=1):
     model = ModelConfig(config=config, lora=LoraConfig(expert_rank=1) if lora else None)
     train = TrainConfig(sequence_length=length, batch_sequences=8)
     return RunConfig("test", model, DataConfig(stdlib=True), fragments=fragments, train=train)
+
+
+@pytest.fixture(autouse=True)
+def attention_of_a_cpu_peer():
+    with mock.patch.dict(AttentionInterface._global_mapping):
+        cpu_precision.FP32.apply()
+        yield
 
 
 def saved_bytes(run, segments=None):
@@ -78,6 +88,22 @@ def test_a_block_keeps_what_was_measured(family, lora):
     measured, real = BlockMeter(skeleton).measure(SETTING), saved_bytes(two) - saved_bytes(one)
     assert 0.98 * real <= measured.kept <= 1.15 * real and measured.kept < measured.peak
     assert all(parameter.grad is None for parameter in skeleton.parameters())
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"model_type": "gpt2", "resid_pdrop": 0.0, "embd_pdrop": 0.0},
+        {"model_type": "llama", "attention_dropout": 0.1, **GROUPED},
+    ],
+)
+def test_dropout_in_attention_keeps_one_byte_for_each_pair_of_tokens(config):
+    without = {"attn_pdrop": 0.0, "attention_dropout": 0.0}
+    runs = [run_of({**SMALL, "num_hidden_layers": 1, **config, **more}) for more in ({}, without)]
+    limit = 2 * SMALL["num_attention_heads"] * LENGTH**2
+    assert saved_bytes(runs[0]) - saved_bytes(runs[1]) < limit
+    measured = [BlockMeter(build_skeleton(run)).measure(SETTING).kept for run in runs]
+    assert measured[0] - measured[1] < limit
 
 
 def hybrid(family, layer_types):

@@ -567,3 +567,30 @@ def test_a_grown_plan_takes_no_memory_that_the_machine_lacks(monkeypatch):
     needed = resume((0, 6)).memory_plan.main_bytes
     monkeypatch.setattr("swarm.train.memory.planner.available_bytes", lambda: needed - MB)
     assert resume((0, 6)).fragment_span != (0, 6)
+
+
+def gpt2_plan(monkeypatch, *, threads=2, lora=None, **config):
+    monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
+    model = ModelConfig(config={"model_type": "gpt2", **config}, lora=lora)
+    train = TrainConfig(sequence_length=512, batch_sequences=1)
+    run = RunConfig("test", model, DataConfig(stdlib=True), fragments=4, train=train)
+    planner = planner_of(run, on_gpu=False, main_bytes=24_000 * MB, gpu_bytes=0)
+    return MemoryModeSelector(planner, PeerConfig(), device=CPU, fast_bf16=False).best((0, 4), "")
+
+
+@pytest.mark.slow
+def test_new_pages_are_taken_only_where_they_cost_little(monkeypatch):
+    cases = {}, {"threads": 8}, {"n_embd": 384}, {"lora": LoraConfig(base="fp32")}
+    plans = [gpt2_plan(monkeypatch, n_layer=4, **case) for case in cases]
+    assert [plan.planner.memory_mode.returns_memory for plan in plans] == [True, False, False, False]
+    assert ["allocator cache" in plan.needed.table() for plan in plans] == [False, True, True, True]
+
+
+@pytest.mark.slow
+def test_a_lone_peer_is_told_what_it_needs_alone_and_with_friends(monkeypatch):
+    plan = gpt2_plan(monkeypatch)
+    alone, with_friends = plan.needed_alone, plan.needed
+    assert alone.main_bytes < 0.75 * with_friends.main_bytes
+    assert plan.memory_summary == f"needs {alone.summary} alone, {with_friends.summary} with friends"
+    assert plan.memory_table.startswith(alone.table()) and f"up to {plan.memory_plan.summary}" in plan.memory_table
+    assert "alone" not in place().memory_summary

@@ -160,3 +160,9 @@ def test_a_partial_step_does_not_lower_the_decay_of_a_step_for_others():
     holder.compute.loss(0, TOKENS, TOKENS, **holder.span)
     holder.compute.gradients.accumulate(0)
     torch.testing.assert_close(unused_row, start * 0.975 * 0.9)
+
+
+def test_no_gradient_outlasts_its_step():
+    holder = Holder(run_of())
+    holder.updates.train(holder.step, PLAIN)
+    assert all(parameter.grad is None for parameter in holder.step.parameters.values())
