@@ -110,7 +110,7 @@ class MicrobatchRequest(Strict):
     """The lowest version that the fragments may have (`sync` runs, which have one version a step)"""
     step: Number = 0
     """The origin's step that it belongs to, or 0 if the origin has no steps"""
-    ahead: Annotated[int, Field(ge=0, le=1)] = 0
+    ahead: Annotated[int, Field(ge=0, le=2)] = 0
     """Steps that its origin may begin while this one is unfinished. With any, its gradients wait for no verdict"""
     counted_tokens: Annotated[int, Field(ge=0, le=MAX_SEQUENCES * MAX_LENGTH)] = 0
     """The tokens that a piece counts as (pieces.py), whose rows may be shorter than the run's. With 0, it counts as

@@ -44,8 +44,10 @@ WARN_EVERY_S = 60.0
 """The pause between two warnings of microbatches that were left out, because there may be many."""
 KEPT_PATHS = 32
 """A stage counts as shared unless this many pieces in a row have passed the same peers."""
-AVERAGED_STEPS = 4
-"""Steps that overlap end at irregular intervals, so this many make one timing."""
+AVERAGED_CYCLES = 2
+"""Steps that overlap end at irregular intervals, so one timing has this many times the steps in flight."""
+ROUND_TRIP_SHARE = 0.5
+"""Two steps in flight keep the stages busy while the round trips between them take less than this share of a step."""
 
 log = logging.getLogger(__name__)
 
@@ -100,6 +102,8 @@ class Origin:
         self._stages = 1
         self._paths: deque[tuple[str, ...]] = deque(maxlen=KEPT_PATHS)
         self._timings: list[float] = []
+        self._step_s = math.inf
+        """The newest timing."""
         self._ended_at = -math.inf
         self._ended_count: int | None = None
         self._warn = warn
@@ -132,14 +136,22 @@ class Origin:
         return _outcome(pieces, await asyncio.gather(*(self._one(piece, version=version) for piece in pieces)))
 
     async def wait_for_steps(self, ahead: int) -> int:
-        """Wait until a step may begin, beside up to `ahead` unfinished ones. Returns that number, or 0 if a stage
-        cannot overlap steps, or if several peers share one."""
-        limits = self._handler.common_piece_limits()
-        ahead = ahead if limits is not None and limits.overlaps and len(set(self._paths)) <= 1 else 0
+        """Wait until a step may begin, beside up to `ahead` unfinished ones. Returns their number, which is lower if
+        the pipeline cannot use so many."""
+        ahead = min(ahead, self._useful_ahead())
         while self._steps and (len(self._steps) > ahead or self._steps[0].done()):
             await self._steps[0]
             self._steps.popleft()
         return ahead
+
+    def _useful_ahead(self) -> int:
+        """Each further step in flight makes gradients later, so a third one only fills lines that would stall."""
+        limits = self._handler.common_piece_limits()
+        if limits is None or not limits.overlaps or len(set(self._paths)) > 1:
+            return 0
+        later_stages = self._paths[-1][1:] if self._paths else ()
+        round_trips_s = sum(filter(math.isfinite, map(self._transport.round_trip_s, later_stages)))
+        return 2 if round_trips_s > ROUND_TRIP_SHARE * self._step_s else 1
 
     async def send_step(
         self, microbatches: list[Batch], loss: TrainingLoss, *, ahead: int, on_done: Callable[[float, int, float], None]
@@ -186,8 +198,9 @@ class Origin:
         has_overlapped = began < self._ended_at
         if count == self._tuner.count and (count == self._ended_count or not has_overlapped):
             self._timings.append(seconds)
-            if len(self._timings) == AVERAGED_STEPS or not has_overlapped:
-                self._tuner.record(statistics.fmean(self._timings), stages=self._stages - ahead)
+            if len(self._timings) >= AVERAGED_CYCLES * (1 + ahead) or not has_overlapped:
+                self._step_s = statistics.fmean(self._timings)
+                self._tuner.record(self._step_s, stages=self._stages - ahead)
                 self._timings.clear()
         self._ended_at = now
         self._ended_count = count

@@ -131,7 +131,7 @@ def test_four_stages_end_with_the_same_model(tmp_path, last):
 
 @pytest.mark.nightly
 def test_stages_whose_steps_overlap_end_with_equal_credit(tmp_path):
-    steps, step_tokens = FEWEST_OVERLAPPED_STEPS, 32
+    steps, step_tokens = FEWEST_OVERLAPPED_STEPS[0], 32
     changes = adapted(tmp_path / "model") | {
         "train": {"batch_sequences": 1, "total_tokens": steps * step_tokens},
         "averaging": QUICK | {"adaptive": True},

@@ -13,8 +13,8 @@ STAGE_IN_FLIGHT = 4
 LINE_IN_FLIGHT = 16
 """A stage of a pipeline that never drains reserves memory for the inputs of this many. The origin uses as many as its
 lines need (pipeline/origin.py)"""
-FEWEST_OVERLAPPED_STEPS = 250
-"""A shorter run has no time to make up for late gradients"""
+FEWEST_OVERLAPPED_STEPS = 250, 700
+"""A run needs this many steps to make up for gradients that are one step late, and two steps late"""
 FORWARD_TOKENS = 2048
 """The most tokens of one forward pass in main memory. More would take more memory, and be no faster"""
 THREAD_TOKENS = 256
@@ -37,12 +37,11 @@ def sends_steps(run: RunConfig) -> bool:
 
 
 def steps_ahead(run: RunConfig) -> int:
-    """The steps that an origin may begin while an earlier one is unfinished; 0 if the pipeline drains after each.
+    """The most steps that an origin may begin while an earlier one is unfinished; 0 if the pipeline drains after each.
 
-    Only supervised fine-tunes of adapters are known to keep their score, and only with one
-    (`scripts/bench.py late-gradients`)."""
+    Only supervised fine-tunes of adapters are known to keep their score (`scripts/bench.py late-gradients`)."""
     is_measured = run.averaging.method is FINE_TUNE and run.objective.is_supervised and run.model.lora is not None
-    return int(is_measured and run.train.steps >= FEWEST_OVERLAPPED_STEPS)
+    return sum(run.train.steps >= fewest for fewest in FEWEST_OVERLAPPED_STEPS) if is_measured else 0
 
 
 def own_in_flight(run: RunConfig, memory_for: int) -> int:

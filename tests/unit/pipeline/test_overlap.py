@@ -1,4 +1,4 @@
-"""An origin that runs one step ahead: stages stay busy, the last one has fresh weights, and tokens stay exact."""
+"""An origin that runs ahead: stages stay busy, the last one has fresh weights, and tokens stay exact."""
 
 import asyncio
 import functools
@@ -132,6 +132,22 @@ def test_stages_stay_busy_and_the_last_one_has_fresh_weights() -> None:
     play(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("steps", "delay_s", "oldest"),
+    [(700, 0.2, 2), (700, 0.01, 1), (699, 0.2, 1)],
+    ids=["long lines", "short lines", "short run"],
+)
+def test_a_third_step_is_in_flight_only_on_long_lines_and_in_a_run_that_can_afford_it(steps, delay_s, oldest) -> None:
+    async def scenario() -> None:
+        first, *_ = stages = chain(run_of(steps=steps), delay_s=delay_s)
+        await first.train()
+        assert max(first.ages) == oldest
+        assert {(len(stage.scales), stage.tokens) for stage in stages} == {(STEPS, STEPS * LENGTH)}
+
+    play(scenario())
+
+
 @pytest.mark.nightly(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("rows", [2, 8])
@@ -246,12 +262,13 @@ def test_the_tuner_gets_the_mean_time_of_steps_whose_neighbors_were_cut_alike() 
 
 @pytest.mark.nightly(after=1)
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
-def test_each_token_counts_once_although_holders_die_and_freeze(seed, monkeypatch) -> None:
+@pytest.mark.parametrize(("seed", "steps"), [(0, 700), (1, 250), (2, 250), (3, 700)])
+def test_each_token_counts_once_although_holders_die_and_freeze(seed, steps, monkeypatch) -> None:
+    monkeypatch.setattr("swarm.pipeline.origin.ROUND_TRIP_SHARE", 0.0)
     monkeypatch.setattr("swarm.pipeline.origin.KEPT_PATHS", 1)  # so that steps overlap at each failure
 
     async def scenario() -> None:
-        rng, run = random.Random(seed), run_of()
+        rng, run = random.Random(seed), run_of(steps=steps)
         stages = chain(run, seed=seed, twice=0.1)
         world = stages[0].world
         stages += [Stage(world, name, index, run=run) for index, name in enumerate("def")]
@@ -288,6 +305,7 @@ def test_a_step_that_is_not_finite_in_the_first_stage_counts_nowhere() -> None:
     [
         (run_of(), 1, 2),
         (run_of(rows=8), 1, 8),
+        (run_of(steps=700), 2, 3),
         (run_of(steps=249), 0, 1),
         (run_of(steps=249, rows=8), 0, 4),
         (run_of(long_run=True, lora=False), 0, 1),
