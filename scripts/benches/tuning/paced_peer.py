@@ -8,6 +8,7 @@ prefixes that it skips. The probes of a stage are paced in the same way. Nothing
 A busy machine can make passes take longer than their pace, so both totals are written to standard error.
 """
 
+import atexit
 import logging
 import sys
 import time
@@ -18,6 +19,7 @@ from benches.step_hooks import wrap_passes
 from swarm.__main__ import main
 from swarm.host.program import quiet_libraries
 from swarm.peer.supervision.restart import load_libraries
+lazy from benches.tuning.stage_causes import StageCauses
 
 FORWARD_SHARE = 0.5
 """of the time of a step: with adapters, the backward pass costs about as much as the forward pass"""
@@ -137,4 +139,7 @@ if __name__ == "__main__":
     load_libraries()
     pace_training(Pace(float(sys.argv.pop(1))))
     log_stages()
+    causes = StageCauses()
+    causes.install()
+    atexit.register(causes.report)
     main()

@@ -8,7 +8,6 @@ and the model is in everybody's hub cache.
 import argparse
 import json
 import os
-import re
 import shlex
 import subprocess
 import sys
@@ -28,6 +27,7 @@ from benches import table as tables
 from benches.kept import Kept
 from benches.labpeer import DidNotFinish, Peer, popen
 from benches.public_tasks import TASKS, Task, task_folder
+from benches.tuning import real_causes
 from swarm.errors import ConfigError
 from swarm.home.saved_run import saved_runs
 from swarm.launch.settings import FEWEST_FRAGMENTS
@@ -62,6 +62,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--upload", type=float, metavar="MBIT", help="check the forecast on such uplinks; all peers begin together"
+    )
+    group.add_argument(
+        "--dilate",
+        type=float,
+        default=1.0,
+        metavar="FACTOR",
+        help="slow the pace and the lines by this factor, on a machine that cannot keep up with them",
     )
     group.add_argument("--baseline", type=Path, help="take one peer's figures from the run that had this --out")
     group.add_argument("--full", action="store_true", help="train all weights instead of adapters")
@@ -161,8 +168,7 @@ def _offline(argv: list[str]) -> list[str]:
 
 def over_pace(peer: Peer) -> float:
     """How much longer its passes took than their pace allows, as a share of that."""
-    totals = re.findall(r"^paced: (\S+) s for (\S+) s$", peer.errors.read_text(), re.MULTILINE)
-    took_s, due_s = map(float, totals[-1]) if totals else (0.0, 0.0)
+    took_s, due_s = real_causes.paced_seconds(peer)
     return took_s / due_s - 1 if due_s else 0.0
 
 
@@ -172,12 +178,13 @@ def first_layers(model: str, layers: int, folder: Path) -> str:
     return str(folder)
 
 
-def home_lines(upload_mbit: float, people: int, *, has_laptop: bool = False) -> Topology:
+def home_lines(upload_mbit: float, people: int, *, has_laptop: bool = False, dilation: float = 1.0) -> Topology:
     """The lines that the forecast assumes for this upload speed. A laptop is the last host, with a slow uplink."""
-    line = {"up": f"{upload_mbit:g}mbit", "down": f"{5 * upload_mbit:g}mbit", "latency": "20ms"}
+    upload_mbit /= dilation
+    line = {"up": f"{upload_mbit:g}mbit", "down": f"{5 * upload_mbit:g}mbit", "latency": f"{20 * dilation:g}ms"}
     hosts = dict.fromkeys(NAMES[:people], line)
     if has_laptop:
-        hosts[NAMES[people - 1]] = line | {"up": f"{LAPTOP_MBIT}mbit"}
+        hosts[NAMES[people - 1]] = line | {"up": f"{LAPTOP_MBIT / dilation:g}mbit"}
     return parse({"hosts": hosts})
 
 
@@ -193,13 +200,14 @@ def measure_swarm(
     options: argparse.Namespace, task: Task, swarm: str, logs: Path, alone: Mapping[str, Any] | None
 ) -> dict[str, Any]:
     """`alone` has the figures of one peer, if they are known."""
-    lines = home_lines(options.upload or UPLOAD_MBIT, len(SWARMS[swarm]), has_laptop=swarm.endswith("laptop"))
+    upload = options.upload or UPLOAD_MBIT
+    lines = home_lines(upload, len(SWARMS[swarm]), has_laptop=swarm.endswith("laptop"), dilation=options.dilate)
     with common.workspace() as folder, common.lab(lines, name=f"real{os.getpid()}") as lab:
         task.write(folder / "rows.jsonl")
         model = first_layers(options.model, options.layers, folder / "model") if options.layers else options.model
         owner, *friends = SWARMS[swarm]
         friends = [[*words, "--base", model] for words in friends] if options.layers else friends
-        trial = Trial(lab, folder, tokens_per_s=options.real)
+        trial = Trial(lab, folder, tokens_per_s=options.real / options.dilate)
         trial.gate = folder / "go" if options.upload else None
         owner = [*owner, *(f"--set={setting}" for setting in options.set), *["--full"] * options.full]
         psutil.cpu_percent()
@@ -211,6 +219,7 @@ def measure_swarm(
             for log in [*folder.glob("*.log"), *folder.glob("*.err")]:
                 (logs / log.name).write_text(log.read_text())
         machine = {"busy": psutil.cpu_percent() / 100, "over_pace": max(map(over_pace, trial.peers))}
+        causes = real_causes.causes_of(dict(zip(NAMES, trial.peers, strict=False)), seconds)
         if options.upload and alone is not None and swarm.isdigit():
             seconds["forecast"] = forecast_s(
                 folder / NAMES[0], peers=int(swarm), alone_s=training_s(alone), upload_mbit=options.upload
@@ -218,7 +227,7 @@ def measure_swarm(
         export = folder / "export"
         score = task.score(AutoModelForCausalLM.from_pretrained(export).float(), AutoTokenizer.from_pretrained(export))
     tokens = [max((count for _, count in peer.points("tokens")), default=0) for peer in trial.peers]
-    return {"seconds": seconds, "tokens": tokens, **machine, **score._asdict()}
+    return {"seconds": seconds, "tokens": tokens, "causes": causes, **machine, **score._asdict()}
 
 
 def recorded_baseline(out: Path, key: str) -> dict[str, Any]:
@@ -240,13 +249,13 @@ def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any
     for swarm in swarms:
         key = f"{options.task} {len(task.train)} {len(task.test)} {options.model} real {options.real} swarm {swarm}"
         key += f" seed {options.run_seed} layers {options.layers} set {options.set} upload {options.upload}"
-        key += f" full {options.full}"
+        key += f" full {options.full} dilate {options.dilate}"
         if swarm == "1" and options.baseline:
             figures = recorded_baseline(options.baseline, key)
         elif (figures := Kept(folder).figures(key)) is None:
             figures = measure_swarm(options, task, swarm, folder / f"logs-{swarm}", found.get("1"))
             Kept(folder).keep(key, figures)
-        print(f"  {swarm}: {figures}", flush=True)
+        print(f"  {swarm}: {figures['seconds']}, {figures['right']:.1f} % right", flush=True)
         found[swarm] = figures
     return {"task": options.task, "real": found}
 
@@ -274,4 +283,5 @@ def table(result: Mapping[str, Any]) -> str:
         )
     header = ["peers", "% right", "loss", "s until all train", "the last round", "the export", "times sooner"]
     header += ["training speed", "time / forecast", "passes over their pace", "cores busy"]
-    return tables.markdown(header, rows)
+    causes = [real_causes.tables_of(swarm, one["causes"]) for swarm, one in result["real"].items() if "causes" in one]
+    return "\n\n".join([tables.markdown(header, rows), *causes])
