@@ -277,10 +277,11 @@ class SpanCompute:
     def _call_stage(self, span: Span, microbatch: Microbatch, inputs: torch.Tensor, **options: Any) -> torch.Tensor:
         batch = microbatch.batch
         options |= {"start": span.layers.start, "end": span.layers.stop}
-        options |= attention_inputs(batch.segments, dtype=self.dtype, device=self.device)
         weights = {f"model.{name}": weight for name, weight in span.weights.items()}
         tree_segments = batch.segments if microbatch.uses_trees else None
-        with as_trees(span.stage.model, batch.tokens, tree_segments, self.device, self.dtype):
+        with as_trees(span.stage.model, batch.tokens, tree_segments, self.device, self.dtype) as has_trees:
+            if not has_trees:
+                options |= attention_inputs(batch.segments, dtype=self.dtype, device=self.device)
             outputs: torch.Tensor = functional_call(span.stage, weights, (inputs,), options)
         return outputs
 

@@ -57,11 +57,12 @@ def compact_hidden_states(
 @contextmanager
 def as_trees(
     model: Any, tokens: torch.Tensor, segments: Segments | None, device: torch.device, dtype: torch.dtype
-) -> Iterator[None]:
-    """Makes the base model of a stage compute rows as their trees, if possible. Inputs and outputs keep the shape of
-    the rows; outputs that no prediction depends on are zero. `device` and `dtype` are those of the hidden states."""
+) -> Iterator[bool]:
+    """Makes the base model of a stage compute rows as their trees, and yields whether that is possible. If so, the
+    model needs no mask or positions. Inputs and outputs keep the shape of the rows; outputs that no prediction depends
+    on are zero. `device` and `dtype` are those of the hidden states."""
     if segments is None or not are_causal_texts(segments):
-        yield
+        yield False
         return
     used: list[int] = []
     for row, targets in enumerate(targets_of(tokens, segments)):
@@ -69,7 +70,7 @@ def as_trees(
         used += [row * len(targets) + token for token in with_ancestors(segments[row], predicting)]
     trees = token_trees(model, tokens, segments, torch.tensor(used), device)
     if trees is None or (inputs := _tree_inputs(model, trees, tokens, segments, device, dtype)) is None:
-        yield
+        yield False
         return
     flat_nodes = _flat_nodes(trees, inputs)
     positions, nodes = _on_device(device, [used, flat_nodes])
@@ -93,7 +94,7 @@ def as_trees(
 
     base = model.base_model
     with base.register_forward_pre_hook(gather, with_kwargs=True), base.register_forward_hook(scatter):
-        yield
+        yield True
 
 
 def token_trees(
