@@ -551,6 +551,9 @@ class Averager(RunView):
         now = asyncio.get_running_loop().time()
         self.common_versions.choose_due_states(self.states(), now, has_company=has_company)
         self._scheduler.schedule_next_round(fragment, commit, now)
+        if self._awaits_last_stages():  # Heartbeats would bring the end of the run only seconds later.
+            for peer_id in self.context.directory.alive():
+                self.context.spawn(self.context.directory.exchange_status(peer_id))
 
         # Decide whether this peer goes on training: by the roster, or else by the members' speeds.
         fragment.roster_watch.update_from_state(now, commit)
@@ -565,8 +568,13 @@ class Averager(RunView):
         if status.caught and any(peer_id in fragment.applier.known for fragment in self._fragments.values()):
             self.context.reputation.on_accused(peer_id, status.caught)  # strangers could cost all peers many checks
         self._scheduler.on_status(peer_id, status)
-        if asyncio.get_running_loop().time() - self._refreshed_at >= TOKENS_REFRESH_S:
+        if asyncio.get_running_loop().time() - self._refreshed_at >= TOKENS_REFRESH_S or self._awaits_last_stages():
             self._refresh_counts()
+
+    def _awaits_last_stages(self) -> bool:
+        """Return whether this peer's fragments have all tokens of the run, and those of another stage may not."""
+        own_tokens = min((state.tokens for state in self.states()), default=0)
+        return own_tokens >= self.total_tokens() > self.swarm_tokens()
 
     def _refresh_counts(self) -> None:
         self._refreshed_at = asyncio.get_running_loop().time()

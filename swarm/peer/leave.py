@@ -20,7 +20,7 @@ FINAL_ROUND_S = 30.0
 HAND_OVER_S = 20.0
 """It waits this long for other peers, since those that leave as well may still have microbatches under way."""
 LINGER_S = 1.0
-"""It stays at least this long, since other peers notice the end of the run a moment later."""
+"""It stays this long unless all peers have noticed the end of the run, since they notice it at different moments."""
 HANDOVER_POLL_S = 0.3
 CUT_OFF_POLL_S = 1.0
 LAST_DONOR = "once another peer has the newest weights, which only this one can give; Ctrl+C again quits now"
@@ -83,7 +83,8 @@ async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool
         renews_spares = spares_need_us(statuses, tips) and averager.is_uploading() and loop.time() < spares_until
         is_last_donor = stays and (renews_spares or averager.is_last_donor()) and not averager.is_complete()
         needed = needed or is_last_donor or (surplus_needs_us(statuses) and not averager.is_complete())
-        if loop.time() >= soonest and not needed:
+        has_ended_for_all = averager.is_complete() and all(status.leaving for status in statuses)
+        if not needed and (has_ended_for_all or loop.time() >= soonest):
             break
         if is_last_donor:
             deadline = loop.time() + HAND_OVER_S
