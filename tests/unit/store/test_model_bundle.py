@@ -96,7 +96,8 @@ def test_weights_and_scores_are_replaced_and_the_old_model_is_kept(store, bundle
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("result", [None, b"{}"])
-def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, bundle, tmp_path, result):
+def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, bundle, tmp_path, monkeypatch, result):
+    monkeypatch.setattr("swarm.store.checkpoints.time", Mock(time=lambda: 2e9))  # A manifest has its date.
     outcomes = []
     for operation in itertools.count():
         copy = RunStore(shutil.copytree(store.folder, tmp_path / str(operation)))
