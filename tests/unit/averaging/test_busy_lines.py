@@ -78,7 +78,10 @@ def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
         assert set(found) == {7} and 8 <= len(found) <= 10, found
         assert first.trained - before >= 0.9 * 45 * TOKENS_PER_S
         assert warning_of(first).startswith(f"the connection to {late.name} ")
-        assert late.averager.gate.is_held_for(Reason.OVERDUE_ROUND) and "this computer's connection" in warning_of(late)
+        async with asyncio.timeout(ROUND_S):  # After each commit, it may train until the next round is due.
+            while not late.averager.gate.is_held_for(Reason.OVERDUE_ROUND):
+                await asyncio.sleep(0.1)
+        assert "this computer's connection" in warning_of(late)
         late.world.queues_s.clear()
         assert (await contributors_within(4 * ROUND_S, first))[-1] == 8
         assert not warning_of(first) and not warning_of(late)
