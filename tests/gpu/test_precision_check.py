@@ -333,6 +333,7 @@ def test_a_verdict_is_stored_for_the_next_start_and_the_doctor(tmp_path, monkeyp
 @pytest.mark.nightly
 def test_a_peer_on_a_bfloat16_base_scores_as_in_fp32(tmp_path, monkeypatch):
     monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    torch.manual_seed(1)  # The remedy depends on the weights.
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**NEOX))
     large_logits(model)
     model.save_pretrained(tmp_path / "model")
