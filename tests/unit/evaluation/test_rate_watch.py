@@ -146,7 +146,7 @@ def test_the_rate_is_left_alone(tmp_path, why):
         elif why == "gain before a restart":
             store, better = RunStore(owner.folder), measured(3.5, 100)
             write_validations(store, ValidationRecord("", FIRST, better, better, (FIRST, better)))
-            owner.watch = RateWatch(owner.averager, store)
+            owner.watch = RateWatch(owner.averager, owner.schedule, store)
         elif why == "late":
             owner.averager.total_tokens = lambda: 3 * owner.averager.swarm_tokens() // 2 or 10**9
         await owner.validate(4.3)

@@ -203,7 +203,8 @@ def test_mostly_different_answers_are_a_failure(command, ollama, monkeypatch):
 
 @pytest.mark.nightly
 @pytest.mark.usefixtures("warm_python")
-def test_the_converter_is_called_and_its_error_is_passed_on(command, tmp_path):
+def test_the_converter_is_called_and_its_error_is_passed_on(command, tmp_path, monkeypatch):
+    monkeypatch.setattr("swarm.export.runtimes.gguf_export.show_tokens", lambda *_: None)  # It needs a real file.
     script = tmp_path / "convert_hf_to_gguf.py"
     script.write_text("import os, sys; open(sys.argv[3], 'w').write('GGUF' + str(os.listdir(sys.argv[1])))")
     assert command("--gguf", "--converter", tmp_path)[0] == 0
