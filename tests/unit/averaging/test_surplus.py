@@ -16,6 +16,8 @@ from swarm.peer.reports.report import outdated_model_warning
 
 PEERS = 5
 TOTAL_TOKENS = 60_000
+LONGER_TOKENS = 90_000
+"""With this length, a run has more than two rounds left when its scenario begins."""
 
 
 @pytest.fixture(autouse=True)
@@ -104,7 +106,7 @@ def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
         await wait_until(first.averager.gate.may_serve)
         assert "before this peer had their weights" in str(events)
 
-    play_run(scenario, seed=1)  # with which the run has two more rounds
+    play_run(scenario, total_tokens=LONGER_TOKENS)
 
 
 @pytest.mark.nightly
@@ -113,7 +115,7 @@ def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
     async def scenario(swarm):
         first = min(surplus_peers(swarm), key=lambda peer: peer.id)
         await swarm.advance(1)
-        assert swarm.state().tokens < TOTAL_TOKENS
+        assert swarm.state().tokens < LONGER_TOKENS
         swarm.network.cut({peer.id for peer in swarm.honest() if peer.duty == "training"})
         await wait_until(first.averager.gate.may_serve)
         await asyncio.sleep(apart_s)
@@ -124,9 +126,9 @@ def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
             return {peer.averager.states()[0].digest for peer in swarm.honest() if peer.duty != "surplus"}
 
         await wait_until(lambda: len(final_states()) == 1)
-        assert swarm.peers[0].averager.states()[0].tokens >= TOTAL_TOKENS
+        assert swarm.peers[0].averager.states()[0].tokens >= LONGER_TOKENS
 
-    play_run(scenario, seed=1)  # with which the run has two more rounds
+    play_run(scenario, total_tokens=LONGER_TOKENS)
 
 
 def test_peers_that_add_no_progress_stand_by_on_a_fast_line_too():
