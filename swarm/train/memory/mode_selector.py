@@ -31,7 +31,7 @@ from swarm.train.memory.microbatches import (
 from swarm.train.memory.offload_modes import offload_modes
 
 THREAD_WIDTH = 384
-"""With this hidden size for each thread, new pages add about 6 % to the blocks of GPT-2, and save 0.6 GB"""
+"""With this hidden size for each thread, new pages add about 6 % to the blocks of GPT-2"""
 
 
 class MemoryModeSelector:
